@@ -55,7 +55,7 @@ Examples:
 
 /// Manages a P2P Core service mesh, or runs a local cluster for you to try
 #[derive(Debug, Parser)]
-#[command(name = "p2pctl", version, long_version = build(), after_help = AFTER_HELP, max_term_width = 100)]
+#[command(name = "p2pctl", version, long_version = long_version(), after_help = AFTER_HELP, max_term_width = 100)]
 #[command(propagate_version = true, subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -96,16 +96,16 @@ pub(crate) struct GlobalOptions {
     pub(crate) output: Format,
     /// Time limit for connecting and for each call, such as 500ms or 2m. Slow operations, such as a reload,
     /// get 25s by default
-    #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = timeout)]
+    #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
     #[arg(skip)]
     sources: Sources,
     /// The name of the context that supplied the endpoint.
     #[arg(skip)]
-    pub(crate) endpoint_of: Option<String>,
+    pub(crate) endpoint_context: Option<String>,
     /// The context that supplied settings missing on the command line.
     #[arg(skip)]
-    pub(crate) chosen: Option<Context>,
+    pub(crate) selected_context: Option<Context>,
 }
 
 /// Where the values of some options come from.
@@ -117,7 +117,7 @@ struct Sources {
 }
 
 impl GlobalOptions {
-    /// The first endpoint. `Session::endpoint` is the one in use.
+    /// The first endpoint. `Session::endpoint` returns the endpoint in use.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         // The option has a default, and no list is empty.
         &self.endpoint[0].as_slice()[0]
@@ -145,7 +145,7 @@ impl GlobalOptions {
         self.sources.endpoint > Some(ValueSource::DefaultValue)
     }
 
-    /// The first endpoint, if set by a flag: one from the environment may belong to a different cluster than the one being created.
+    /// The first endpoint, if a flag sets it. An endpoint from the environment may belong to another cluster than the new one.
     pub(crate) fn endpoint_flag(&self) -> Option<&Endpoint> {
         if self.sources.endpoint == Some(ValueSource::CommandLine) { Some(self.endpoint()) } else { None }
     }
@@ -166,7 +166,7 @@ impl Cli {
     pub(crate) fn read() -> Result<Self, clap::Error> {
         let matches = Self::tree().try_get_matches().or_else(|error| {
             if error.kind() == ErrorKind::MissingSubcommand {
-                return asking_for_a_verb(Self::tree()).try_get_matches();
+                return with_help_for_missing_verb(Self::tree()).try_get_matches();
             }
             Err(with_a_suggestion(with_separator_tip(error)))
         })?;
@@ -188,7 +188,7 @@ impl Cli {
         let root = without_variables(Self::command(), is_empty);
         let global = root.get_arguments().filter(|arg| arg.is_global_set());
         let global: Vec<Arg> = global.map(|arg| arg.clone().hide(true)).collect();
-        root.mut_subcommands(|verb| naming_global_options(verb.args(global.clone())))
+        root.mut_subcommands(|verb| with_global_options_reference(verb.args(global.clone())))
     }
 }
 
@@ -196,25 +196,26 @@ impl Cli {
 const GLOBAL_OPTIONS: &str = "\n\nFor global options, such as --endpoint and -o json: `p2pctl --help`";
 
 /// Appends [`GLOBAL_OPTIONS`] to the help of `verb`, and of all verbs below it.
-fn naming_global_options(verb: clap::Command) -> clap::Command {
-    let below = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
-    verb.after_help(below + GLOBAL_OPTIONS).mut_subcommands(naming_global_options)
+fn with_global_options_reference(verb: clap::Command) -> clap::Command {
+    let after_help = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
+    verb.after_help(after_help + GLOBAL_OPTIONS).mut_subcommands(with_global_options_reference)
 }
 
-/// The command without the environment variables of the arguments for which `left_out` holds.
-fn without_variables(command: clap::Command, left_out: fn(&Arg) -> bool) -> clap::Command {
-    let command = command.mut_args(|arg| if left_out(&arg) { arg.env(Resettable::Reset) } else { arg });
-    command.mut_subcommands(|verb| without_variables(verb, left_out))
+/// The command without the environment variables of the arguments for which `should_remove` holds.
+fn without_variables(command: clap::Command, should_remove: fn(&Arg) -> bool) -> clap::Command {
+    let command = command.mut_args(|arg| if should_remove(&arg) { arg.env(Resettable::Reset) } else { arg });
+    command.mut_subcommands(|verb| without_variables(verb, should_remove))
 }
 
 /// The tree that shows help if the verb is missing. clap counts environment variables as given arguments, and would report an
 /// error instead; so they are removed, except from the help text.
-fn asking_for_a_verb(tree: clap::Command) -> clap::Command {
+fn with_help_for_missing_verb(tree: clap::Command) -> clap::Command {
     let help = tree.clone().render_help();
     without_variables(tree, |_| true).override_help(help)
 }
 
-/// Adds a tip if the command of `services deploy` is missing. Without `--`, clap takes its words for names of services.
+/// Adds a tip if the command of `services deploy` is missing. Without `--`, clap takes the command's arguments for names of
+/// services.
 fn with_separator_tip(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::Strings(missing)) = error.get(ContextKind::InvalidArg) else { return error };
     if error.kind() == ErrorKind::MissingRequiredArgument
@@ -226,24 +227,28 @@ fn with_separator_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Improves clap's suggestions for an unknown verb, which include aliases, and verbs that have little in common with it.
+/// Improves clap's suggestions for an unknown verb, which include aliases, and verbs that have little in common with the unknown
+/// one.
 fn with_a_suggestion(mut error: clap::Error) -> clap::Error {
-    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
-    let word = word.clone();
+    let Some(ContextValue::String(unknown_verb)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
+    let unknown_verb = unknown_verb.clone();
     let root = Cli::command();
-    // The words before the unknown one lead to the group in which it was typed.
-    let before = std::env::args_os().skip(1).take_while(|typed| *typed != *word);
+    // The arguments before the unknown verb lead to the group in which that verb was typed.
+    let before = std::env::args_os().skip(1).take_while(|typed| *typed != *unknown_verb);
     let group = before.fold(&root, |group, typed| group.find_subcommand(typed).unwrap_or(group));
     let verbs = group.get_subcommands().filter(|verb| !verb.is_hide_set()).map(clap::Command::get_name);
     let verbs: Vec<&str> = verbs.collect();
-    // A word typed below a group does not refer to another group.
-    let at_the_top = group.get_name() == root.get_name();
-    let mut similar = if at_the_top { in_groups(&root, &word) } else { Vec::new() };
+    // A verb that is typed within a group does not refer to another group.
+    let is_top_level = group.get_name() == root.get_name();
+    let mut similar = if is_top_level { matching_verbs_in_groups(&root, &unknown_verb) } else { Vec::new() };
     if similar.is_empty()
-        && let Some(ContextValue::Strings(of_clap)) = error.get(ContextKind::SuggestedSubcommand)
+        && let Some(ContextValue::Strings(clap_suggestions)) = error.get(ContextKind::SuggestedSubcommand)
     {
-        let of_clap = verbs.iter().copied().filter(|verb| of_clap.iter().any(|similar| similar == verb));
-        similar.extend(nearest(&word, of_clap).map(str::to_owned));
+        let clap_suggestions =
+            verbs.iter().copied().filter(|verb| clap_suggestions.iter().any(|similar| similar == verb));
+        similar.extend(nearest(&unknown_verb, clap_suggestions).map(str::to_owned));
     }
     if !similar.is_empty() {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
@@ -252,57 +257,58 @@ fn with_a_suggestion(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::SuggestedSubcommand, ContextKind::Suggested] {
         error.remove(kind);
     }
-    let tip = match word.as_str() {
+    let tip = match unknown_verb.as_str() {
         "version" => "`p2pctl --version` prints the version".to_owned(),
-        _ if at_the_top => return error,
+        _ if is_top_level => return error,
         _ => format!("the subcommands of {} are {}", group.get_name(), verbs.join(", ")),
     };
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
 
-/// The verbs of groups that `word` names, each with its group.
-fn in_groups(root: &clap::Command, word: &str) -> Vec<String> {
-    let is_the_word = |verb: &&clap::Command| {
+/// The verbs in any group that match `unknown_verb` by name, singular or alias, each as `GROUP VERB`.
+fn matching_verbs_in_groups(root: &clap::Command, unknown_verb: &str) -> Vec<String> {
+    let is_match = |verb: &&clap::Command| {
         let name = verb.get_name();
-        name == word
-            || name.strip_suffix('s') == Some(word)
-            || verb.get_all_aliases().any(|alias| alias == word)
+        name == unknown_verb
+            || name.strip_suffix('s') == Some(unknown_verb)
+            || verb.get_all_aliases().any(|alias| alias == unknown_verb)
     };
     let groups = root.get_subcommands();
-    let found = groups.flat_map(|group| {
-        let verbs = group.get_subcommands().filter(is_the_word);
+    let matching = groups.flat_map(|group| {
+        let verbs = group.get_subcommands().filter(is_match);
         verbs.map(move |verb| format!("{} {}", group.get_name(), verb.get_name()))
     });
-    found.collect()
+    matching.collect()
 }
 
 /// The source of the value of `name` with the highest precedence, at any level of the command line.
 fn source(matches: &ArgMatches, name: &str) -> Option<ValueSource> {
-    let here = matches.try_contains_id(name).ok().and_then(|_| matches.value_source(name));
-    here.max(matches.subcommand().and_then(|(_, deeper)| source(deeper, name)))
+    let at_this_level = matches.try_contains_id(name).ok().and_then(|_| matches.value_source(name));
+    at_this_level.max(matches.subcommand().and_then(|(_, deeper)| source(deeper, name)))
 }
 
-/// The output of `--version`; `-V` prints the version alone.
-fn build() -> &'static str {
+/// The output of `--version`; `-V` prints only the version.
+fn long_version() -> &'static str {
     static BUILD: LazyLock<String> = LazyLock::new(|| env!("P2PCTL_BUILD").replace('|', "\n"));
     &BUILD
 }
 
 impl Command {
-    /// Whether --token authenticates the caller. `token revoke` acts on it instead, and `token exchange` ignores it.
-    pub(crate) fn shows_token(&self) -> bool {
+    /// Whether --token authenticates the caller. `token revoke` revokes that token instead, and `token exchange` ignores it.
+    pub(crate) fn authenticates_with_token(&self) -> bool {
         !matches!(self, Self::Token(token::TokenCommand::Revoke(_) | token::TokenCommand::Exchange(_)))
     }
 
-    /// Whether it may act with the caller's credentials, or saves them. `token exchange` needs none: it is how a job gets them.
+    /// Whether the command may use or save the caller's credentials. `token exchange` needs no credentials: it is how a job gets
+    /// them.
     pub(crate) fn uses_credentials(&self) -> bool {
         let is_exchange = matches!(self, Self::Token(token::TokenCommand::Exchange(_)));
-        let saves_them = matches!(self, Self::Context(context::ContextCommand::Add(_)));
-        saves_them || (self.connects() && !is_exchange)
+        let saves_credentials = matches!(self, Self::Context(context::ContextCommand::Add(_)));
+        saves_credentials || (self.connects() && !is_exchange)
     }
 
-    /// Whether it may connect to a node.
+    /// Whether the command may connect to a node.
     pub(crate) fn connects(&self) -> bool {
         match self {
             Self::Dev(_)
@@ -391,7 +397,7 @@ pub(crate) enum Command {
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Parses a duration above zero, in the format of configuration files.
-fn timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = p2p_config::parse_duration(text).map_err(|error| error.to_string())?;
     if timeout.is_zero() || timeout > MAX_TIMEOUT {
         return Err("expected a duration above 0 and up to 24h, as in 5s".to_owned());
@@ -408,10 +414,10 @@ mod tests {
         for (text, millis) in
             [("5s", 5_000), ("500ms", 500), ("2m", 120_000), ("1h", 3_600_000), ("7", 7_000)]
         {
-            assert_eq!(timeout(text), Ok(Duration::from_millis(millis)));
+            assert_eq!(parse_timeout(text), Ok(Duration::from_millis(millis)));
         }
         for bad in ["", "s", "5 x", "-1s", "0s", "2d", "nan", "25h"] {
-            assert!(timeout(bad).is_err(), "{bad:?}");
+            assert!(parse_timeout(bad).is_err(), "{bad:?}");
         }
     }
 

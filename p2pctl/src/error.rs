@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use tonic::Code;
 
-/// The outcome of a run. Its exit codes are a contract.
+/// The outcome of a run. Scripts rely on the exit codes, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// Success, and nothing is wrong.
@@ -20,12 +20,12 @@ pub(crate) enum Exit {
     Unreachable,
     /// Success, but the cluster is degraded.
     Degraded,
-    /// Only some nodes answered a broadcast.
+    /// Only some nodes responded to a broadcast.
     Partial,
     /// No response in time.
     TimedOut,
     /// The called method itself returned this error.
-    Answered(Code),
+    MethodError(Code),
 }
 
 impl Exit {
@@ -42,7 +42,7 @@ impl Exit {
             Self::Partial => 7,
             Self::TimedOut => 8,
             // gRPC codes are 0 to 16.
-            Self::Answered(code) => 64 + code as u8,
+            Self::MethodError(code) => 64 + code as u8,
         }
     }
 }
@@ -64,7 +64,7 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Whether the message says that nothing was changed.
     pub(crate) says_unchanged: bool,
-    /// Whether the message is printed as it is. Any other may quote a secret, and is redacted.
+    /// Whether the message is printed as it is. Any other message may quote a secret, and is redacted.
     pub(crate) is_verbatim: bool,
     /// The details of a called method's error, as proto3 JSON.
     pub(crate) details: Vec<serde_json::Value>,
@@ -131,8 +131,8 @@ impl Failure {
     }
 
     /// The called method itself returned an error.
-    pub(crate) fn answered(code: Code, message: impl Into<String>) -> Self {
-        Self::new(Exit::Answered(code), code_label(code), message).verbatim()
+    pub(crate) fn method_error(code: Code, message: impl Into<String>) -> Self {
+        Self::new(Exit::MethodError(code), code_label(code), message).verbatim()
     }
 
     /// Exempts the message from redaction.
@@ -216,8 +216,8 @@ mod tests {
             (Failure::unreachable("x"), 5, "unavailable"),
             (Failure::partial("x"), 7, "partial"),
             (Failure::timed_out("x"), 8, "deadline_exceeded"),
-            (Failure::answered(Code::NotFound, "x"), 69, "not_found"),
-            (Failure::answered(Code::Unauthenticated, "x"), 80, "unauthenticated"),
+            (Failure::method_error(Code::NotFound, "x"), 69, "not_found"),
+            (Failure::method_error(Code::Unauthenticated, "x"), 80, "unauthenticated"),
         ] {
             assert_eq!((failure.exit.number(), failure.code), (number, code));
         }

@@ -14,7 +14,7 @@ use std::{
 
 /// Longest wait for the lock of another p2pctl.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-const LOCK_DELAY: Duration = Duration::from_millis(10);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 const SELINUX_LABEL: &str = "security.selinux";
 const ACL: &str = "system.posix_acl_access";
 /// Linux's limit for an extended attribute.
@@ -25,8 +25,8 @@ pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_LEN + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_LEN {
-        let why = format!("it is larger than {} MiB", MAX_FILE_LEN >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+        let message = format!("it is larger than {} MiB", MAX_FILE_LEN >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(text::decode(&bytes))
 }
@@ -39,35 +39,35 @@ pub(crate) struct Locked {
     _directory: File,
 }
 
-/// Locks the directory of `target`, waiting for other holders. On file systems without locks this succeeds without one.
+/// Locks the directory of `target`, waiting for other holders. On file systems without locks this succeeds without a lock.
 pub(crate) fn lock(target: &Path) -> io::Result<Locked> {
     let directory = File::open(directory(target))?;
-    let until = Instant::now() + LOCK_TIMEOUT;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     while let Err(TryLockError::WouldBlock) = directory.try_lock() {
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             let seconds = LOCK_TIMEOUT.as_secs();
-            let why = format!("another p2pctl has been changing files there for {seconds} s");
-            return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            let message = format!("another p2pctl has been changing files there for {seconds} s");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
-        thread::sleep(LOCK_DELAY);
+        thread::sleep(LOCK_RETRY_DELAY);
     }
     Ok(Locked { _directory: directory })
 }
 
-/// Replaces or creates `target`, with the mode and owner of `like`, or else 0600 and the current user.
-pub(crate) fn replace(target: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
+/// Replaces or creates `target`, with the mode and owner of `template`, or else 0600 and the current user.
+pub(crate) fn replace(target: &Path, text: &str, template: Option<&Metadata>) -> io::Result<()> {
     // The rename would replace even /dev/null.
-    if fs::metadata(target).is_ok_and(|there| !there.is_file()) {
+    if fs::metadata(target).is_ok_and(|existing| !existing.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
     }
-    write(target, text.as_bytes(), 0o600, like, |temporary| fs::rename(temporary, target)).map_err(|error| {
-        let why = "it is bind-mounted, so it cannot be replaced; mount its directory instead, or change it with an editor";
-        if error.kind() == io::ErrorKind::ResourceBusy { io::Error::new(error.kind(), why) } else { error }
+    write(target, text.as_bytes(), 0o600, template, |temporary| fs::rename(temporary, target)).map_err(|error| {
+        let message = "it is bind-mounted, so it cannot be replaced; mount its directory instead, or change it with an editor";
+        if error.kind() == io::ErrorKind::ResourceBusy { io::Error::new(error.kind(), message) } else { error }
     })
 }
 
 /// Replaces the content of a file, and keeps who may use it. That is atomic unless this user may write only the file itself, or
-/// cannot give a new one the same owner.
+/// cannot give a new file the same owner.
 pub(crate) fn rewrite(target: &Path, text: &str, metadata: &Metadata) -> io::Result<()> {
     match replace(target, text, Some(metadata)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => overwrite(target, text.as_bytes()),
@@ -76,7 +76,7 @@ pub(crate) fn rewrite(target: &Path, text: &str, metadata: &Metadata) -> io::Res
 }
 
 /// Replaces the content of a file of the system, and keeps its owner, mode, ACL and SELinux label. That is atomic unless the file
-/// is a mount point, as `/etc/hosts` is in a container. Fails if the file no longer has the content from `before`.
+/// is a mount point, as `/etc/hosts` is in a container. Fails if the file's content is no longer `before`.
 pub(crate) fn rewrite_system_file(target: &Path, before: &[u8], content: &[u8]) -> io::Result<()> {
     let publish = |temporary: &Path| {
         let mut label = vec![0; ACL_MAX];
@@ -110,13 +110,13 @@ fn overwrite(target: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Gives `to` the access control list of `from`, or none if that has none.
+/// Gives `to` the access control list of `from`, or removes the list of `to` if `from` has none.
 fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
     let mut acl = vec![0; ACL_MAX];
     match getxattr(from, ACL, &mut acl[..]) {
         Ok(length) => fsetxattr(to, ACL, &acl[..length], XattrFlags::empty())?,
-        // The new file may have inherited one from its directory.
-        Err(_none) => fremovexattr(to, ACL).unwrap_or_default(),
+        // The new file may have inherited a list from its directory.
+        Err(_no_acl) => fremovexattr(to, ACL).unwrap_or_default(),
     }
     Ok(())
 }
@@ -127,12 +127,12 @@ pub(crate) fn create(path: &Path, text: &str) -> io::Result<()> {
     write(path, text.as_bytes(), 0o644, None, |temporary| fs::hard_link(temporary, path))
 }
 
-/// Writes a temporary file beside `target`, to which `publish` gives that name.
+/// Writes a temporary file beside `target`, and calls `publish` to give it the name of `target`.
 fn write(
     target: &Path,
     content: &[u8],
     mode: u32,
-    like: Option<&Metadata>,
+    template: Option<&Metadata>,
     publish: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
     let name = target.file_name().unwrap_or_default().to_string_lossy();
@@ -140,24 +140,24 @@ fn write(
     let now = since_epoch(SystemTime::now()).as_nanos();
     let temporary = target.with_file_name(format!(".{name}.{}.{now}.tmp", std::process::id()));
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    let published = fill(file, target, content, like).and_then(|()| publish(&temporary));
-    // After a rename it is gone already. Report the first error, not one of the cleanup.
+    let published = fill(file, target, content, template).and_then(|()| publish(&temporary));
+    // After a rename, the temporary file is gone already. An error of the cleanup must not hide the first error.
     fs::remove_file(&temporary).ok();
     published?;
     File::open(directory(target))?.sync_all()
 }
 
-/// Writes `content` to `file`, and syncs it. With `like`, the file also gets that owner and mode, and the ACL of `target`.
-fn fill(mut file: File, target: &Path, content: &[u8], like: Option<&Metadata>) -> io::Result<()> {
+/// Writes `content` to `file`, and syncs it. With `template`, the file also gets that owner and mode, and the ACL of `target`.
+fn fill(mut file: File, target: &Path, content: &[u8], template: Option<&Metadata>) -> io::Result<()> {
     file.write_all(content)?;
-    if let Some(like) = like {
-        let ours = file.metadata()?;
-        if (ours.uid(), ours.gid()) != (like.uid(), like.gid()) {
-            fchown(&file, Some(like.uid()), Some(like.gid()))?;
+    if let Some(template) = template {
+        let created = file.metadata()?;
+        if (created.uid(), created.gid()) != (template.uid(), template.gid()) {
+            fchown(&file, Some(template.uid()), Some(template.gid()))?;
         }
         copy_acl(target, &file)?;
         // After the owner: chown may clear mode bits.
-        file.set_permissions(Permissions::from_mode(like.mode() & 0o7777))?;
+        file.set_permissions(Permissions::from_mode(template.mode() & 0o7777))?;
     }
     file.sync_all()
 }

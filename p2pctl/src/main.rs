@@ -32,8 +32,8 @@ fn main() -> ExitCode {
     p2p_transport::tls::install_as_default();
     let cli = match cli::Cli::read().map_err(p2p_node::app::redact_usage_error) {
         Ok(cli) => cli,
-        Err(error) if error.use_stderr() && Format::asked_by(std::env::args_os()).is_structured() => {
-            let output = Output::new(Format::asked_by(std::env::args_os()));
+        Err(error) if error.use_stderr() && Format::from_raw_args(std::env::args_os()).is_structured() => {
+            let output = Output::new(Format::from_raw_args(std::env::args_os()));
             return output.failure(&error::Failure::from(error));
         }
         // Plain text: clap's own colours and exit code 2; help goes to stdout with 0.

@@ -1,10 +1,10 @@
-//! The signals to stop, for verbs that must clean up first.
+//! The signals that stop the process, for verbs that must clean up first.
 
 use crate::error::Failure;
 use futures_util::future::OptionFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// SIGINT, SIGTERM and SIGHUP. Once this exists, they no longer end the process.
+/// SIGINT, SIGTERM and SIGHUP. Once this value exists, these signals no longer end the process.
 pub(crate) struct Stop {
     interrupt: Signal,
     terminate: Signal,

@@ -40,8 +40,8 @@ pub(crate) async fn run(args: &HealthArgs, session: &Session<'_>, output: &Outpu
     }
     let health = parse(&response.body);
     let Some(health) = health else {
-        let what = if ready { "a health document" } else { "its health" };
-        return Err(response.failure(what, session));
+        let expected = if ready { "a health document" } else { "its health" };
+        return Err(response.failure(expected, session));
     };
     output.object("Health", &health, |output| text(&health, output))?;
     Ok(exit(ready, &health))
@@ -71,22 +71,22 @@ fn text(health: &Map<String, Value>, output: &Output) -> String {
     };
     lines.row(vec!["status".into(), Cell::new(status, tone)]);
     for (key, value) in health.iter().filter(|(key, _)| *key != "status") {
-        push(&mut lines, key, value);
+        push_rows(&mut lines, key, value);
     }
     output.render(&lines)
 }
 
 /// Adds a row for each scalar in `value`. Nested keys are joined with dots.
-fn push(lines: &mut Table, key: &str, value: &Value) {
+fn push_rows(lines: &mut Table, key: &str, value: &Value) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
-                push(lines, &format!("{key}.{name}"), value);
+                push_rows(lines, &format!("{key}.{name}"), value);
             }
         }
         Value::Array(items) => {
             for item in items {
-                push(lines, key, item);
+                push_rows(lines, key, item);
             }
         }
         Value::String(text) => lines.row(vec![key.into(), text.as_str().into()]),

@@ -25,8 +25,8 @@ pub(crate) struct HttpResponse {
 pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<HttpResponse, Failure> {
     let mut options = session.connect_options()?;
     if !options.others.is_empty() {
-        // The HTTP client takes one address, so a connection without a token finds the first node that answers.
-        session.connect_to_show(None).await?;
+        // The HTTP client takes one address, so a connection without a token finds the first node that responds.
+        session.connect_to_send_token(None).await?;
         options.endpoint = session.endpoint();
         options.others.clear();
     }
@@ -34,8 +34,8 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<HttpRespons
     let started = Instant::now();
     let response = loop {
         let mut request = client.get(options.endpoint.uri(path));
-        // A token that may write is not sent: this client cannot check a node's role, so the token might reach a worker. Its
-        // rights to write would not authorize these requests anyway.
+        // A token that may write is not sent: this client cannot check a node's role, so the token might reach a worker. The
+        // token's rights to write would not authorize these requests anyway.
         if let Some(token) = options.token.as_ref().filter(|token| !token.may_write()) {
             request = request.header("authorization", token.header().clone());
         }
@@ -44,9 +44,9 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<HttpRespons
             Err(error) => return Err(failure(&error, &options, session).await),
         };
         match retry_after(&response)
-            .filter(|pause| started.elapsed().saturating_add(*pause) < RATE_LIMIT_WAIT)
+            .filter(|delay| started.elapsed().saturating_add(*delay) < RATE_LIMIT_WAIT)
         {
-            Some(pause) => tokio::time::sleep(pause).await,
+            Some(delay) => tokio::time::sleep(delay).await,
             None => break response,
         }
     };
@@ -55,18 +55,18 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<HttpRespons
     Ok(HttpResponse { status, body })
 }
 
-/// The pause that a 429 response asks for.
+/// The delay that a 429 response requests.
 fn retry_after(response: &Response) -> Option<Duration> {
     let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    (response.status() == StatusCode::TOO_MANY_REQUESTS).then(|| Duration::from_secs(seconds))
+    if response.status() == StatusCode::TOO_MANY_REQUESTS { Some(Duration::from_secs(seconds)) } else { None }
 }
 
 impl HttpResponse {
-    /// The failure for an unexpected response; `what` names what was requested, as in "its metrics".
-    pub(crate) fn failure(&self, what: &str, session: &Session<'_>) -> Failure {
+    /// The failure for an unexpected response; `expected` names the requested resource, as in "its metrics".
+    pub(crate) fn failure(&self, expected: &str, session: &Session<'_>) -> Failure {
         let endpoint = session.endpoint();
         let reason = self.problem().unwrap_or_else(|| self.status.to_string());
-        let message = format!("{endpoint} did not return {what}: {reason}");
+        let message = format!("{endpoint} did not return {expected}: {reason}");
         if self.status == StatusCode::UNAUTHORIZED {
             return Failure::unauthenticated(message).hint(
                 "Pass --cert FILE --key FILE of an admin, or a --token from `p2pctl token issue --view`",
@@ -92,7 +92,7 @@ impl HttpResponse {
 }
 
 fn client(options: &ConnectOptions, session: &Session<'_>) -> Result<Client, Failure> {
-    let files = |error: reqwest::Error| session.connect_failure(&files_error(&error));
+    let files_failure = |error: reqwest::Error| session.connect_failure(&files_error(&error));
     // Connect directly, as gRPC does: ignore the proxies in the environment.
     let mut builder = Client::builder().no_proxy().timeout(options.timeout).connect_timeout(options.timeout);
     if let Some(path) = options.endpoint.socket() {
@@ -101,13 +101,13 @@ fn client(options: &ConnectOptions, session: &Session<'_>) -> Result<Client, Fai
     if !options.endpoint.is_plain() {
         let no_ca = || session.connect_failure(&ConnectError::NoCa);
         let ca_pem = options.ca_pem.as_deref().ok_or_else(no_ca)?;
-        builder = builder.tls_certs_only(Certificate::from_pem_bundle(ca_pem).map_err(files)?);
+        builder = builder.tls_certs_only(Certificate::from_pem_bundle(ca_pem).map_err(files_failure)?);
         if let Some(identity) = &options.identity {
             let pem = [identity.cert_pem.as_slice(), b"\n", &identity.key_pem].concat();
-            builder = builder.identity(reqwest::Identity::from_pem(&pem).map_err(files)?);
+            builder = builder.identity(reqwest::Identity::from_pem(&pem).map_err(files_failure)?);
         }
     }
-    builder.build().map_err(files)
+    builder.build().map_err(files_failure)
 }
 
 /// Reads the body, of at most `MAX_BODY_BYTES`.
@@ -134,8 +134,8 @@ async fn failure(error: &reqwest::Error, options: &ConnectOptions, session: &Ses
     let endpoint = &options.endpoint;
     if error.is_timeout() {
         // reqwest does not say which step has timed out.
-        let brief = ConnectOptions { timeout: options.timeout.min(STALL_TIMEOUT), ..options.clone() };
-        if let Err(stalled @ ConnectError::Stalled { .. }) = connect(&brief).await {
+        let probe_options = ConnectOptions { timeout: options.timeout.min(STALL_TIMEOUT), ..options.clone() };
+        if let Err(stalled @ ConnectError::Stalled { .. }) = connect(&probe_options).await {
             return session.connect_failure(&stalled);
         }
     }

@@ -39,11 +39,11 @@ pub(crate) fn run(args: &ManArgs, output: &Output) -> Outcome {
         |error: io::Error| Failure::other(format!("cannot write to {}: {error}", directory.display()));
     fs::create_dir_all(directory).map_err(failed)?;
     let node = Arguments::command();
-    let mut open = vec![&command, &node];
-    while let Some(command) = open.pop() {
+    let mut pending = vec![&command, &node];
+    while let Some(command) = pending.pop() {
         let name = command.get_display_name().unwrap_or_else(|| command.get_name());
         fs::write(directory.join(format!("{name}.1")), page(command)?).map_err(failed)?;
-        open.extend(command.get_subcommands().filter(|verb| !verb.is_hide_set()));
+        pending.extend(command.get_subcommands().filter(|verb| !verb.is_hide_set()));
     }
     output.data(&format!("{}\n", directory.display()))?;
     Ok(Exit::Success)
@@ -55,11 +55,11 @@ fn without_help(command: Command) -> Command {
 
 /// The page of one verb. Its after-help keeps its line breaks, so that examples can be copied.
 fn page(command: &Command) -> Result<String, Failure> {
-    let below = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let mut page = Vec::new();
-    let page_of = Man::new(command.clone().after_help(Resettable::Reset));
-    page_of.render(&mut page).map_err(|error| Failure::other(error.to_string()))?;
-    let lines = below.lines().map(|line| {
+    let manual = Man::new(command.clone().after_help(Resettable::Reset));
+    manual.render(&mut page).map_err(|error| Failure::other(error.to_string()))?;
+    let lines = after_help.lines().map(|line| {
         let line = line.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq").replace('`', "\\(ga");
         // `\&` stops roff from reading a leading dot as a request.
         format!("\\&{line}\n")

@@ -42,9 +42,10 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     {
         return output.failure(&failure);
     }
-    // The context supplies what the flags leave open. A broken one does not stop a verb that can do without a cluster.
+    // The context supplies the settings that the flags omit. A broken context does not stop a verb that can do without a cluster.
     if cli.command.connects()
-        && let Err(failure) = crate::context::complete(&mut cli.global, cli.command.shows_token())
+        && let Err(failure) =
+            crate::context::complete(&mut cli.global, cli.command.authenticates_with_token())
         && !matches!(&cli.command, Command::Policy(command) if command.works_offline())
     {
         return output.failure(&failure);
@@ -135,7 +136,7 @@ async fn until_interrupted(endless: impl Future<Output = Result<!, Failure>>) ->
     }
 }
 
-/// Runs a verb on a single-threaded runtime. It is boxed so that the runtime is not compiled again for each verb.
+/// Runs a verb on a single-threaded runtime. The future is boxed so that the runtime is not compiled again for each verb.
 fn block_on<'a>(verb: impl Future<Output = Outcome> + 'a) -> Outcome {
     drive(Box::pin(verb))
 }

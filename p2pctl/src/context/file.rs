@@ -35,13 +35,13 @@ pub(crate) struct Contexts {
     pub(super) path: PathBuf,
 }
 
-/// Creates the directory of `file`, for its owner alone.
+/// Creates the directory of `file`, with access for its owner only.
 fn create_directory(file: &Path) -> io::Result<()> {
     let directory = file.parent().unwrap_or(Path::new("/"));
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-/// `$XDG_CONFIG_HOME/p2pctl/config.yaml`, or `~/.config/p2pctl/config.yaml` if that is not set; none without a home directory.
+/// `$XDG_CONFIG_HOME/p2pctl/config.yaml`, or `~/.config/p2pctl/config.yaml` if that is not set; `None` without a home directory.
 fn path() -> Option<PathBuf> {
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = absolute("XDG_CONFIG_HOME").or_else(|| absolute("HOME").map(|home| home.join(".config")));
@@ -50,20 +50,21 @@ fn path() -> Option<PathBuf> {
 
 /// Whether root runs with the home of another user, as under `sudo -E`. That user could read neither the files that root
 /// writes there nor the keys that they name.
-fn is_anothers(path: &Path, is_root: bool) -> bool {
+fn is_in_home_of_other_user(path: &Path, is_root: bool) -> bool {
     let home = path.ancestors().find_map(|part| fs::metadata(part).ok());
     is_root && home.is_some_and(|home| home.uid() != 0)
 }
 
-/// Whether this user has no file. That includes one in the home of another user that cannot be accessed: `sudo -E`, `setpriv`
-/// and containers that run as another user leave HOME unchanged.
-fn is_nowhere(path: &Path, error: &io::Error) -> bool {
-    let is = |kind| error.kind() == kind;
-    is(io::ErrorKind::NotFound) || (is(io::ErrorKind::PermissionDenied) && fs::metadata(path).is_err())
+/// Whether `error` means that this user has no file of contexts. That includes a file in the home of another user that cannot be
+/// accessed: `sudo -E`, `setpriv` and containers that run as another user leave HOME unchanged.
+fn is_absent(path: &Path, error: &io::Error) -> bool {
+    let is_in_closed_directory =
+        error.kind() == io::ErrorKind::PermissionDenied && fs::metadata(path).is_err();
+    error.kind() == io::ErrorKind::NotFound || is_in_closed_directory
 }
 
 impl Contexts {
-    /// Reads the user's contexts for use, with absolute paths; a missing file has none.
+    /// Reads the user's contexts for use, with absolute paths; a missing file has no contexts.
     pub(crate) fn load() -> Result<Self, Failure> {
         let mut loaded = Self::as_written()?;
         let directory = loaded.path.parent().unwrap_or(Path::new("/"));
@@ -90,12 +91,12 @@ impl Contexts {
     /// Parses the file at `path`. Refuses a context that has a token in place of the path of its file.
     fn read(path: PathBuf) -> Result<Self, Failure> {
         let text = match files::read_pem(&path) {
-            Err(error) if is_nowhere(&path, &error) => return Ok(Self { path, ..Self::default() }),
+            Err(error) if is_absent(&path, &error) => return Ok(Self { path, ..Self::default() }),
             Err(error) => return Err(Failure::usage(format!("cannot read {}: {error}", path.display()))),
             Ok(text) => text,
         };
-        let unusable = |why: String| {
-            Failure::usage(format!("{} holds no contexts: {why}", path.display()))
+        let unusable = |reason: String| {
+            Failure::usage(format!("{} holds no contexts: {reason}", path.display()))
                 .hint("Fix the file, or delete it to start over")
         };
         let text = String::from_utf8(text).map_err(|error| unusable(error.to_string()))?;
@@ -119,24 +120,25 @@ impl Contexts {
     /// Warns of keys that have no effect. They stay in the file, since a later release may have written them.
     pub(crate) fn warn_of_unknown_keys(&self, output: &Output) {
         for key in self.other.keys().chain(self.contexts.iter().flat_map(|context| context.other.keys())) {
-            let known = nearest(
+            let similar = nearest(
                 key,
                 ["current", "contexts", "name", "endpoint", "other_endpoints", "ca", "cert", "key", "token"],
             );
-            let guess = known
-                .filter(|known| known != key)
-                .map(|known| format!("; did you mean {known}?"))
-                .unwrap_or_default();
+            let suggestion = match similar {
+                Some(similar) if similar != key => format!("; did you mean {similar}?"),
+                Some(_) | None => String::new(),
+            };
             output.note(&format!(
-                "warning: {}: the unknown key {key:?} is ignored{guess}",
+                "warning: {}: the unknown key {key:?} is ignored{suggestion}",
                 self.path.display()
             ));
         }
     }
 
-    /// Writes the file. The caller has to lock it before reading it, so that no change is lost.
+    /// Writes the file. The caller has to lock the file before reading it, so that no change is lost.
     fn save(&self) -> Result<(), Failure> {
-        let failed = |why: String| Failure::other(format!("cannot write {}: {why}", self.path.display()));
+        let failed =
+            |reason: String| Failure::other(format!("cannot write {}: {reason}", self.path.display()));
         let yaml = serde_yaml::to_string(self).map_err(|error| failed(error.to_string()))?;
         let write = || {
             create_directory(&self.path)?;
@@ -149,8 +151,8 @@ impl Contexts {
 
     /// Looks up a context by name.
     pub(crate) fn find(&self, name: &str) -> Result<&Context, Failure> {
-        let found = self.contexts.iter().find(|context| context.name == name);
-        found.ok_or_else(|| {
+        let context = self.contexts.iter().find(|context| context.name == name);
+        context.ok_or_else(|| {
             let failure = Failure::not_found(format!("no context named {name:?}"));
             match nearest(name, self.contexts.iter().map(|context| context.name.as_str())) {
                 Some(nearest) => failure.hint(&format!("Did you mean {nearest}?")),
@@ -176,21 +178,21 @@ impl Contexts {
         Ok(context)
     }
 
-    /// Saves `new`, and returns a note on that; `None` if it is there already. Never replaces another context.
+    /// Saves `new`, and returns a note for the user; `None` if the same context is saved already. Never replaces another context.
     pub(crate) fn add_new(new: Context) -> Result<Option<String>, Failure> {
         let Some(path) = path() else {
             return Err(Failure::usage("there is no place for contexts; set HOME or XDG_CONFIG_HOME"));
         };
-        if is_anothers(&path, rustix::process::geteuid().is_root()) {
+        if is_in_home_of_other_user(&path, rustix::process::geteuid().is_root()) {
             let text = format!("{} belongs to another user; run the command without sudo", path.display());
             return Err(Failure::usage(text));
         }
-        // Saving reports it if this fails.
+        // An error is ignored here, because saving reports an unusable directory.
         let _lock = create_directory(&path).and_then(|()| files::lock(&path));
         let mut contexts = Self::read(path)?;
         let name = new.name.clone();
         match contexts.find(&name) {
-            Ok(known) if *known == new => Ok(None),
+            Ok(existing) if *existing == new => Ok(None),
             Ok(_) => Err(Failure::usage(format!("the context {name:?} exists, with other settings")).hint(
                 &format!("Choose another name, or first run `p2pctl context remove {}`", quoted(&name)),
             )),
@@ -207,7 +209,7 @@ impl Contexts {
         Self::remove(|context| context.ca.as_ref().is_some_and(|ca| ca.starts_with(directory))).map(drop)
     }
 
-    /// Removes the contexts that are `unwanted`, and returns whether there was one.
+    /// Removes the contexts that are `unwanted`, and returns whether any was removed.
     pub(crate) fn remove(unwanted: impl Fn(&Context) -> bool) -> Result<bool, Failure> {
         Self::change(|contexts| {
             for removed in contexts.contexts.extract_if(.., |context| unwanted(context)) {
@@ -216,12 +218,12 @@ impl Contexts {
         })
     }
 
-    /// Makes the context of `p2pctl dev` no longer the current one. Returns whether it was.
+    /// Makes the context of `p2pctl dev` no longer the current one. Returns whether it was the current one.
     pub(crate) fn leave_dev() -> Result<bool, Failure> {
         Self::change(|contexts| drop(contexts.current.take_if(|current| current == DEV)))
     }
 
-    /// Edits the file, if there is one, and returns whether that has changed it.
+    /// Edits the file, if it exists, and returns whether its content has changed.
     fn change(edit: impl FnOnce(&mut Self)) -> Result<bool, Failure> {
         let Some(path) = path().filter(|path| path.exists()) else { return Ok(false) };
         let _lock = files::lock(&path);
@@ -234,32 +236,33 @@ impl Contexts {
         contexts.save().map(|()| true)
     }
 
-    /// Adds `new`, or updates the context of that name; its endpoints stay unless `new` starts with another. Returns whether it is the
-    /// current context, which it becomes only if there is none, or if it is new and replaces that of `p2pctl dev`.
+    /// Adds `new`, or updates the context of that name; its endpoints stay unless `new` starts with another. Returns whether
+    /// `new` is the current context. It becomes current only if no context is current, or if its name is new and the current
+    /// context is that of `p2pctl dev`.
     fn add(&mut self, new: Context) -> bool {
-        let is_new = self.contexts.iter().all(|known| known.name != new.name);
+        let is_new = self.contexts.iter().all(|existing| existing.name != new.name);
         let replaces_dev = is_new && self.current.as_deref() == Some(DEV);
         if self.current.is_none() || replaces_dev {
             self.current = Some(new.name.clone());
         }
         let current = self.current.as_ref() == Some(&new.name);
-        match self.contexts.iter_mut().find(|known| known.name == new.name) {
-            Some(known) => {
-                if new.endpoint.is_some() && new.endpoint != known.endpoint {
-                    known.endpoint = new.endpoint;
-                    known.other_endpoints = new.other_endpoints;
+        match self.contexts.iter_mut().find(|existing| existing.name == new.name) {
+            Some(existing) => {
+                if new.endpoint.is_some() && new.endpoint != existing.endpoint {
+                    existing.endpoint = new.endpoint;
+                    existing.other_endpoints = new.other_endpoints;
                 }
-                known.ca = new.ca;
-                known.cert = new.cert;
-                known.key = new.key;
-                known.token = new.token;
+                existing.ca = new.ca;
+                existing.cert = new.cert;
+                existing.key = new.key;
+                existing.token = new.token;
             }
             None => self.contexts.push(new),
         }
         current
     }
 
-    /// Says that the context `name` was saved, and which context is the current one.
+    /// The note that the context `name` was saved, and which context is the current one.
     fn saved_note(&self, name: &str, is_current: bool) -> String {
         let path = self.path.display();
         if is_current {
@@ -276,37 +279,37 @@ impl Contexts {
 }
 
 impl Context {
-    /// Saves it, and prints a note on the result. A failure to save does not fail the verb. Returns whether it is the current
-    /// context, or `None` if it was not saved.
+    /// Saves this context, and prints a note on the result. A failure to save does not fail the verb. Returns whether it is the
+    /// current context, or `None` if it was not saved.
     pub(crate) fn remember(self, output: &Output) -> Option<bool> {
         let path = path()?;
-        if is_anothers(&path, rustix::process::geteuid().is_root()) {
+        if is_in_home_of_other_user(&path, rustix::process::geteuid().is_root()) {
             output.note(&format!("No context was saved: {} belongs to another user.", path.display()));
             return None;
         }
-        let name = self.name.clone();
-        // Saving reports it if this fails.
+        // An error is ignored here, because saving reports an unusable directory.
         let _lock = create_directory(&path).and_then(|()| files::lock(&path));
-        let kept = Contexts::read(path).and_then(|mut contexts| {
-            let before = contexts.clone();
-            let current = contexts.add(self);
-            if contexts != before {
-                contexts.save()?;
-            }
-            Ok((current, contexts != before, contexts))
-        });
-        match kept {
-            Ok((is_current, has_changed, contexts)) => {
-                if has_changed {
-                    output.note(&contexts.saved_note(&name, is_current));
-                }
-                Some(is_current)
-            }
+        match self.save_to(path, output) {
+            Ok(is_current) => Some(is_current),
             Err(failure) => {
                 output.note(&format!("No context was saved: {}", failure.message));
                 None
             }
         }
+    }
+
+    /// Adds this context to the locked file at `path`, with a note if the file changes. Returns whether it is the current
+    /// context.
+    fn save_to(self, path: PathBuf, output: &Output) -> Result<bool, Failure> {
+        let name = self.name.clone();
+        let mut contexts = Contexts::read(path)?;
+        let before = contexts.clone();
+        let is_current = contexts.add(self);
+        if contexts != before {
+            contexts.save()?;
+            output.note(&contexts.saved_note(&name, is_current));
+        }
+        Ok(is_current)
     }
 }
 
@@ -337,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_renewed_keeps_what_is_not_said_anew() {
+    fn an_updated_context_keeps_omitted_settings() {
         let mut contexts = Contexts::default();
         contexts.add(Context { endpoint: Some("10.0.0.5:8001".to_owned()), ..context("shop") });
         contexts.add(Context { ca: Some("/new.pem".into()), ..context("shop") });
@@ -350,12 +353,12 @@ mod tests {
     fn root_leaves_nothing_in_the_home_of_another_user() {
         let home = tempfile::tempdir().expect("a directory");
         let config = home.path().join(".config/p2pctl/config.yaml");
-        assert!(!is_anothers(&config, false), "who is not root writes where it may");
+        assert!(!is_in_home_of_other_user(&config, false), "who is not root writes where it may");
         let ours_is_root = fs::metadata(home.path()).expect("there").uid() == 0;
-        assert_eq!(is_anothers(&config, true), !ours_is_root);
+        assert_eq!(is_in_home_of_other_user(&config, true), !ours_is_root);
         if ours_is_root {
             std::os::unix::fs::chown(home.path(), Some(1000), None).expect("we are root");
-            assert!(is_anothers(&config, true));
+            assert!(is_in_home_of_other_user(&config, true));
         }
     }
 
@@ -368,9 +371,9 @@ mod tests {
         let give = |mode| fs::set_permissions(&folder, fs::Permissions::from_mode(mode)).expect("ours");
         give(0o000);
         // Root usually sees everything.
-        let (seen, read) = (fs::read(&config).is_ok(), Contexts::read(config.clone()));
+        let (is_readable, read) = (fs::read(&config).is_ok(), Contexts::read(config.clone()));
         give(0o700);
-        assert_eq!(read.is_err(), seen, "{read:?}");
+        assert_eq!(read.is_err(), is_readable, "{read:?}");
         Contexts::read(config).expect_err("what is ours has to be right");
     }
 

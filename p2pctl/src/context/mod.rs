@@ -1,5 +1,5 @@
-//! Contexts: named connection settings, kept in `$XDG_CONFIG_HOME/p2pctl/config.yaml`. Settings that the command line leaves
-//! open come from:
+//! Contexts: named connection settings, kept in `$XDG_CONFIG_HOME/p2pctl/config.yaml`. Each setting comes from the first of these
+//! sources that has it:
 //!
 //! ```text
 //! flags ─► environment ─► the current context ─► the socket of this host's node ─► 127.0.0.1:8001
@@ -41,7 +41,8 @@ pub(crate) struct Context {
     /// The first endpoint, in the format of `--endpoint`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) endpoint: Option<String>,
-    /// The endpoints to try after it. With a key of their own, a release that takes only one endpoint still uses the context.
+    /// The endpoints to try after the first. They have a separate key, so that a release that takes only one endpoint can still
+    /// use the context.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) other_endpoints: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,10 +60,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// The context of the admin whose files are in `directory`; none if they are missing.
+    /// The context of the admin whose files are in `directory`; `None` if the files are missing.
     pub(crate) fn of_admin(name: &str, endpoint: Option<String>, directory: &Path) -> Option<Self> {
         let directory = fs::canonicalize(directory).ok()?;
-        // A file that is a link stays one, since a renewal may point it elsewhere.
+        // A symbolic link is not resolved, since a renewal may point it elsewhere.
         let file = |name: &str| Some(directory.join(name)).filter(|file| file.exists());
         Some(Self {
             name: name.to_owned(),
@@ -74,8 +75,9 @@ impl Context {
         })
     }
 
-    /// An admin of `cluster` whose files the user can read: the one that `p2pctl init` created on this host, or a context's.
-    pub(crate) fn admin_at_hand(cluster: &str) -> Option<Self> {
+    /// An admin of `cluster` whose files the user can read: the admin that `p2pctl init` created on this host, or the admin of a
+    /// context.
+    pub(crate) fn readable_admin(cluster: &str) -> Option<Self> {
         let host = Self::of_admin(cluster, None, Path::new(CERTIFICATES));
         let contexts = Contexts::load().unwrap_or_default().contexts;
         host.into_iter().chain(contexts).find(|context| context.is_admin_of(cluster))
@@ -91,13 +93,13 @@ impl Context {
             && crate::files::read_pem(key).is_ok()
     }
 
-    /// Whether the user has a context of this name for another cluster, that is, one whose CA has a different key.
+    /// Whether the user has a context of this name for another cluster, that is, a cluster whose CA has a different key.
     pub(crate) fn is_name_taken(&self) -> bool {
         let contexts = Contexts::load().unwrap_or_default().contexts;
-        contexts.iter().any(|known| known.name == self.name && known.has_other_ca(self))
+        contexts.iter().any(|existing| existing.name == self.name && existing.has_other_ca(self))
     }
 
-    /// Explains that this context is not saved because it has a namesake, and how to connect without it.
+    /// Explains that this context is not saved because another context has its name, and how to connect without it.
     pub(crate) fn not_saved(&self) -> String {
         format!(
             "Context {} was left unchanged: it belongs to another cluster of that name, with a different CA. For this one, pass{}",
@@ -106,7 +108,7 @@ impl Context {
         )
     }
 
-    /// All its endpoints, with commas between them.
+    /// All endpoints, with commas between them.
     pub(crate) fn endpoints(&self) -> String {
         let all: Vec<&str> = self.endpoint.iter().chain(&self.other_endpoints).map(String::as_str).collect();
         all.join(",")
@@ -135,38 +137,38 @@ impl Context {
         certificates.iter().filter_map(|der| p2p_identity::ca_key_of(der)).collect()
     }
 
-    /// Advice for a missing file, if it belongs to this context.
+    /// Advice for a missing file, if the file belongs to this context.
     pub(crate) fn advice_for(&self, missing: &Path) -> Option<String> {
         let mut files = [&self.ca, &self.cert, &self.key].into_iter().flatten();
         files.find(|file| **file == missing)?;
-        let new = if self.name == DEV {
+        let remedy = if self.name == DEV {
             "`p2pctl dev` starts a new cluster with new certificates"
         } else {
             "On the host with the CA's key, create new ones with `p2pctl certs issue --admin NAME`, and copy them here with \
              ca_cert.pem"
         };
         Some(format!(
-            "The certificates of context {} are missing. {new}; or use another context (`p2pctl context list`)",
+            "The certificates of context {} are missing. {remedy}; or use another context (`p2pctl context list`)",
             self.name
         ))
     }
 
-    /// Whether the user's contexts include it unchanged.
+    /// Whether the user's contexts include this context unchanged.
     pub(crate) fn is_saved(&self) -> bool {
         Contexts::load().is_ok_and(|contexts| contexts.contexts.contains(self))
     }
 }
 
-/// Fills in what flags and environment leave open, from the context or else with this host's socket. `shows_token` says whether
-/// `--token` authenticates the caller.
-pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<(), Failure> {
+/// Fills in the settings that flags and environment omit, from the context or else with this host's socket.
+/// `authenticates_with_token` says whether `--token` authenticates the caller.
+pub(crate) fn complete(global: &mut GlobalOptions, authenticates_with_token: bool) -> Result<(), Failure> {
     let contexts = Contexts::load()?;
     let context = match &global.context {
         Some(name) => Some(contexts.find(name)?),
         None => contexts.current()?,
     };
     let Some(context) = context else {
-        socket(global, shows_token, SOCKET);
+        fall_back_to_socket(global, authenticates_with_token, SOCKET);
         return Ok(());
     };
     // Certificates are not needed without TLS.
@@ -177,8 +179,8 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
         && let Some(endpoint) = &context.endpoint
     {
         let parse = |text: &str| {
-            text.parse::<EndpointList>().map_err(|why| {
-                Failure::usage(format!("context {}: {why}", context.name))
+            text.parse::<EndpointList>().map_err(|error| {
+                Failure::usage(format!("context {}: {error}", context.name))
                     .hint(&format!("Fix it in {}", contexts.path.display()))
             })
         };
@@ -187,16 +189,16 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
             others.push(parse(other)?);
         }
         global.set_endpoints(parse(endpoint)?, others);
-        global.endpoint_of = Some(context.name.clone());
+        global.endpoint_context = Some(context.name.clone());
     }
-    // With another CA or other credentials, those of the context do not apply.
+    // With another CA or other credentials, the context's credentials do not apply.
     let has_credentials =
-        global.cert.is_some() || global.key.is_some() || (shows_token && global.token.is_some());
-    global.chosen = Some(context.clone());
+        global.cert.is_some() || global.key.is_some() || (authenticates_with_token && global.token.is_some());
+    global.selected_context = Some(context.clone());
     if !has_credentials && global.ca.is_none() {
         global.cert.clone_from(&context.cert);
         global.key.clone_from(&context.key);
-        if shows_token {
+        if authenticates_with_token {
             global.token = context.token.clone().map(TokenSource::File);
         }
     }
@@ -207,22 +209,23 @@ pub(crate) fn complete(global: &mut GlobalOptions, shows_token: bool) -> Result<
 }
 
 /// Without an endpoint, CA or credentials, selects `path`, the socket of this host's node, if the user may open it.
-fn socket(global: &mut GlobalOptions, shows_token: bool, path: &str) {
-    let evidence = global.ca.is_some() || global.cert.is_some() || (shows_token && global.token.is_some());
-    let named = global.endpoint_given() || evidence;
-    if !named && std::os::unix::net::UnixStream::connect(path).is_ok() {
+fn fall_back_to_socket(global: &mut GlobalOptions, authenticates_with_token: bool, path: &str) {
+    let has_ca_or_credentials =
+        global.ca.is_some() || global.cert.is_some() || (authenticates_with_token && global.token.is_some());
+    let is_configured = global.endpoint_given() || has_ca_or_credentials;
+    if !is_configured && std::os::unix::net::UnixStream::connect(path).is_ok() {
         let socket = format!("unix:{path}").parse().expect("a socket's path is an endpoint");
         global.set_endpoints(socket, Vec::new());
     }
 }
 
-/// What to tell a user who may not open the socket of this host's node.
+/// The message for a user who may not open the socket of this host's node.
 pub(crate) fn socket_denied() -> Option<String> {
     let error = std::os::unix::net::UnixStream::connect(SOCKET).err()?;
     if error.kind() != io::ErrorKind::PermissionDenied {
         return None;
     }
-    // The socket's directory has the same group, and may hide it.
+    // The socket's directory has the same group, and may hide the socket from this user.
     let gid = Path::new(SOCKET).ancestors().find_map(|path| path.metadata().ok())?.gid();
     let advice = group_advice(gid, &fs::read_to_string("/etc/group").unwrap_or_default());
     Some(format!("you may not open {SOCKET}, the socket of this host's node. {advice}"))
@@ -264,7 +267,7 @@ mod tests {
         let found = |flags: &[&str]| {
             let words = ["p2pctl", "health"].into_iter().chain(flags.iter().copied());
             let mut global = Cli::try_parse_from(words).expect("flags parse").global;
-            socket(&mut global, true, path.to_str().expect("text"));
+            fall_back_to_socket(&mut global, true, path.to_str().expect("text"));
             global.endpoint().socket() == Some(path.as_path())
         };
         assert!(!found(&[]), "no node listens there");

@@ -1,5 +1,5 @@
-//! A coordinator that has lost its revocations accepts no admin certificate, not even the one in root's context on its own host.
-//! Root then reaches it over the socket.
+//! A coordinator that has lost its revocations accepts no admin certificate, not even the certificate in root's context on its
+//! own host. Root then reaches it over the socket.
 
 use super::{CERTIFICATES, SOCKET};
 use crate::{cli::GlobalOptions, output::Output, session::Session};
@@ -13,7 +13,8 @@ use std::{
     time::Duration,
 };
 
-/// How long the node has to say whether it waits. A node that hangs is reported by the command itself.
+/// The timeout of the request that tests whether the node waits for its revocations. A node that hangs is reported by the command
+/// itself.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Replaces the settings of root's context with this host's socket, if the node there waits for its revocations.
@@ -29,8 +30,8 @@ pub(crate) fn use_socket_after_state_loss(global: &mut GlobalOptions, output: &O
     ));
     let socket = format!("unix:{SOCKET}").parse().expect("a socket's path is an endpoint");
     global.set_endpoints(socket, Vec::new());
-    global.endpoint_of = None;
-    global.chosen = None;
+    global.endpoint_context = None;
+    global.selected_context = None;
     global.ca = None;
     global.cert = None;
     global.key = None;
@@ -38,8 +39,8 @@ pub(crate) fn use_socket_after_state_loss(global: &mut GlobalOptions, output: &O
 
 /// Whether a context such as `p2pctl init` saves is in use: it has an address and an admin's certificate of this host.
 fn uses_context_of_this_host(global: &GlobalOptions) -> bool {
-    let Some(context) = &global.chosen else { return false };
-    if global.endpoint_of.is_none() || global.token.is_some() || global.cert != context.cert {
+    let Some(context) = &global.selected_context else { return false };
+    if global.endpoint_context.is_none() || global.token.is_some() || global.cert != context.cert {
         return false;
     }
     let Some(cert) = &global.cert else { return false };
@@ -49,17 +50,17 @@ fn uses_context_of_this_host(global: &GlobalOptions) -> bool {
     cert.starts_with(certificates) && UdpSocket::bind((address.ip(), 0)).is_ok()
 }
 
-/// Whether the node refuses the certificate for that reason. The command itself reports any other failure.
+/// Whether the node refuses the certificate because it has lost its revocations. The command itself reports any other failure.
 fn waits_for_revocations(global: &GlobalOptions) -> bool {
     let Ok(mut options) = Session::new(global).connect_options() else { return false };
-    // Only this host's node is meant.
+    // The other endpoints are on other hosts.
     options.others.clear();
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return false;
     };
     let probe = async {
         let Ok(connection) = Connection::connect(&options).await else { return false };
-        // A health check has a rate limit of its own, so it costs a script none of its requests.
+        // A health check has a rate limit of its own, so the probe does not use up a script's request budget.
         let checked = HealthClient::new(connection.channel()).check(HealthCheckRequest::default()).await;
         checked.is_err_and(|status| CallError::from(status).detail(STATE_LOST).is_some())
     };

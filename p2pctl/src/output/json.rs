@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_is_left_alone() {
+    fn text_that_is_not_json_stays_unchanged() {
         assert_eq!(pretty("not json {"), "not json {");
     }
 }

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 const SCHEMA: &str = "p2pctl/v1";
 
 /// Cancelled once a write has found that the reader of stdout is gone, as after `p2pctl ... | head`. Only endless output stops
-/// for that. Any other verb finishes its work, so that the exit code is its own.
+/// for that. Any other verb finishes its work, and exits with the code of that work.
 pub(crate) static READER_GONE: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
 /// The output format.
@@ -47,7 +47,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Whether it is JSON or YAML.
+    /// Whether the format is JSON or YAML.
     pub(crate) fn is_structured(self) -> bool {
         match self {
             Self::Json | Self::Yaml => true,
@@ -56,7 +56,7 @@ impl Format {
     }
 
     /// The format given on a command line, even if the rest of it is invalid.
-    pub(crate) fn asked_by(args: impl IntoIterator<Item = OsString>) -> Self {
+    pub(crate) fn from_raw_args(args: impl IntoIterator<Item = OsString>) -> Self {
         let args: Vec<String> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let mut values = args.iter().enumerate().filter_map(|(index, arg)| match arg.as_str() {
             "-o" | "--output" => args.get(index + 1).map(String::as_str),
@@ -104,7 +104,7 @@ struct NoteBody<'a> {
 pub(crate) struct Output {
     format: Format,
     color: bool,
-    /// The width of the terminal in characters; none without a terminal, or with `-o wide`.
+    /// The width of the terminal in characters; `None` without a terminal, or with `-o wide`.
     width: Option<usize>,
     /// The field `changed` of structured output; `None` omits it.
     changed: Option<bool>,
@@ -120,10 +120,10 @@ impl Output {
     /// Output in `format`, coloured if stdout is a terminal and `NO_COLOR` is not set.
     pub(crate) fn new(format: Format) -> Self {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         let terminal = io::stdout().is_terminal();
         let width = if terminal && format == Format::Table { terminal_width() } else { None };
-        Self { format, color: terminal && !no_color && !dumb, width, changed: None }
+        Self { format, color: terminal && !no_color && !is_dumb_terminal, width, changed: None }
     }
 
     /// This output with the field `changed` in structured output, as configuration management needs it.
@@ -207,11 +207,11 @@ impl Output {
 
     /// Prints one value of a series.
     fn next_data(&self, value: &impl Serialize) -> Result<(), Failure> {
-        self.data(&self.one_of_many(value)?)
+        self.data(&self.series_item(value)?)
     }
 
     /// One line of JSON, or one YAML document.
-    fn one_of_many(&self, value: &impl Serialize) -> Result<String, Failure> {
+    fn series_item(&self, value: &impl Serialize) -> Result<String, Failure> {
         match self.format {
             Format::Yaml => yaml::text(value).map(|text| format!("---\n{text}")),
             Format::Json | Format::Table | Format::Wide => {
@@ -245,7 +245,7 @@ impl Output {
 
     /// Prints a note to stderr.
     pub(crate) fn note(&self, text: &str) {
-        self.tell("Note", &NoteBody { message: text.trim() }, text);
+        self.print_to_stderr("Note", &NoteBody { message: text.trim() }, text);
     }
 
     /// Prints a failure to stderr, and returns its exit code.
@@ -260,16 +260,16 @@ impl Output {
         for detail in &failure.details {
             lines.push(format!("detail: {}", json::pretty(&detail.to_string())));
         }
-        self.tell("Error", &body, &lines.join("\n"));
+        self.print_to_stderr("Error", &body, &lines.join("\n"));
         failure.exit.into()
     }
 
     /// Prints `line` to stderr, or `body` as an object if the output is structured.
-    fn tell(&self, kind: &str, body: &impl Serialize, line: &str) {
+    fn print_to_stderr(&self, kind: &str, body: &impl Serialize, line: &str) {
         let text = match self.format {
             Format::Json | Format::Yaml => {
                 let object = Object { schema: SCHEMA, kind, changed: None, body };
-                self.one_of_many(&object).unwrap_or_else(|failure| failure.message)
+                self.series_item(&object).unwrap_or_else(|failure| failure.message)
             }
             Format::Table | Format::Wide => printable(line) + "\n",
         };
@@ -281,9 +281,9 @@ impl Output {
 /// Which columns a table shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// The most useful ones.
+    /// The most useful columns.
     Normal,
-    /// All.
+    /// All columns.
     Wide,
 }
 
@@ -297,7 +297,7 @@ pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && c != '\n' { '?' } else { c }).collect()
 }
 
-/// Asks for confirmation on the terminal, unless `yes` is set. Fails without a terminal.
+/// Prompts for confirmation on the terminal, unless `yes` is set. Fails without a terminal.
 pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -307,10 +307,10 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
         return Err(Failure::usage(message).hint_unchanged(&format!("{question} Pass --yes to confirm")));
     }
     let mut stderr = io::stderr();
-    let asked = write!(stderr, "{} [y/N] ", printable(question)).and_then(|()| stderr.flush());
+    let prompted = write!(stderr, "{} [y/N] ", printable(question)).and_then(|()| stderr.flush());
     let mut response = String::new();
-    let answered = asked.and_then(|()| io::stdin().read_line(&mut response));
-    answered.map_err(|error| Failure::other(format!("cannot ask for confirmation: {error}")))?;
+    let read_result = prompted.and_then(|()| io::stdin().read_line(&mut response));
+    read_result.map_err(|error| Failure::other(format!("cannot ask for confirmation: {error}")))?;
     match response.trim() {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure { says_unchanged: true, ..Failure::other("nothing was done") }),
@@ -333,12 +333,12 @@ mod tests {
 
     #[test]
     fn the_format_is_known_even_when_the_rest_does_not_parse() {
-        let asked = |line: &str| Format::asked_by(line.split(' ').map(OsString::from));
+        let format_of = |line: &str| Format::from_raw_args(line.split(' ').map(OsString::from));
         for line in ["p2pctl x -o json", "p2pctl -ojson x", "p2pctl --output=json x", "p2pctl -o=json"] {
-            assert_eq!(asked(line), Format::Json, "{line}");
+            assert_eq!(format_of(line), Format::Json, "{line}");
         }
-        assert_eq!(asked("p2pctl cluster nodes -o yaml"), Format::Yaml);
-        assert_eq!(asked("p2pctl cluster nodes -o"), Format::Table);
+        assert_eq!(format_of("p2pctl cluster nodes -o yaml"), Format::Yaml);
+        assert_eq!(format_of("p2pctl cluster nodes -o"), Format::Table);
     }
 
     #[test]

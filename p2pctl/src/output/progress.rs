@@ -8,54 +8,58 @@ use std::{
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 /// Operations that finish within this time show no progress.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// The time between two frames.
-const FRAME: Duration = Duration::from_millis(125);
+const FRAME_INTERVAL: Duration = Duration::from_millis(125);
 /// The frames of the spinner.
 const FRAMES: [char; 4] = ['|', '/', '-', '\\'];
 
-/// Awaits `work`. If it is slow and stderr is a terminal that can erase a line, shows there what it waits for and since when.
-/// `work` must not print anything meanwhile.
-pub(crate) async fn waiting<T>(what: &str, work: impl Future<Output = T>) -> T {
-    waiting_since(Instant::now(), what, work).await
+/// Awaits `work`. If it is slow and stderr is a terminal that can erase a line, displays the `description` and the elapsed time
+/// there. `work` must not print anything meanwhile.
+pub(crate) async fn waiting<T>(description: &str, work: impl Future<Output = T>) -> T {
+    waiting_since(Instant::now(), description, work).await
 }
 
 /// Like [`waiting`], for a part of an operation that began at `started`.
-pub(crate) async fn waiting_since<T>(started: Instant, what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn waiting_since<T>(
+    started: Instant,
+    description: &str,
+    work: impl Future<Output = T>,
+) -> T {
     let mut work = pin!(work);
-    let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-    if dumb || !stderr().is_terminal() {
+    let is_dumb_terminal = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
+    if is_dumb_terminal || !stderr().is_terminal() {
         return work.await;
     }
-    if let Ok(done) = timeout_at(started + TIMEOUT, &mut work).await {
-        return done;
+    if let Ok(result) = timeout_at(started + QUIET_PERIOD, &mut work).await {
+        return result;
     }
     // Erases the line also if this future is dropped.
-    let _line = Line;
-    let mut frames = interval(FRAME);
-    frames.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut turning = FRAMES.iter().cycle();
+    let _line = ProgressLine;
+    let mut ticks = interval(FRAME_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut spinner = FRAMES.iter().cycle();
     loop {
         tokio::select! {
-            done = &mut work => return done,
-            _ = frames.tick() => {
-                draw(&picture(*turning.next().expect("a cycle"), what, started.elapsed()));
+            result = &mut work => return result,
+            _ = ticks.tick() => {
+                draw(&progress_text(*spinner.next().expect("a cycle"), description, started.elapsed()));
             }
         }
     }
 }
 
 /// Erases the progress line when dropped.
-struct Line;
+struct ProgressLine;
 
-impl Drop for Line {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         draw("");
     }
 }
 
-fn picture(frame: char, what: &str, since: Duration) -> String {
-    format!("{frame} {} ({} s)", super::printable(what), since.as_secs())
+fn progress_text(frame: char, description: &str, elapsed: Duration) -> String {
+    format!("{frame} {} ({} s)", super::printable(description), elapsed.as_secs())
 }
 
 /// Replaces the progress line with `text`.
@@ -71,6 +75,6 @@ mod tests {
 
     #[test]
     fn what_is_waited_for_cannot_drive_the_terminal() {
-        assert_eq!(picture('|', "a\u{1b}[2J", Duration::from_millis(2900)), "| a?[2J (2 s)");
+        assert_eq!(progress_text('|', "a\u{1b}[2J", Duration::from_millis(2900)), "| a?[2J (2 s)");
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 
 impl Output {
     /// If stdout is a regular file, removes its permissions for others. Call it before a secret is created, so that a failure
-    /// leaves none behind.
+    /// leaves no unused secret behind.
     pub(crate) fn prepare_for_secret(&self) -> Result<(), Failure> {
         let stdout = io::stdout();
         let stat =

@@ -66,7 +66,7 @@ pub(crate) struct Table {
     rows: Vec<Vec<Cell>>,
     indent: &'static str,
     /// The titles of the columns to omit on a narrow terminal, in this order.
-    yields: &'static [&'static str],
+    optional_columns: &'static [&'static str],
 }
 
 impl Table {
@@ -82,7 +82,7 @@ impl Table {
 
     /// Sets the columns to omit on a narrow terminal, in this order.
     pub(crate) fn yielding(mut self, titles: &'static [&'static str]) -> Self {
-        self.yields = titles;
+        self.optional_columns = titles;
         self
     }
 
@@ -99,15 +99,15 @@ impl Table {
         lines.map(|row| format!("{}{}\n", self.indent, line(row, &widths, color))).collect()
     }
 
-    /// Renders the table within `limit` characters per line, as far as possible: omits the yielding columns, then wraps the last
-    /// one.
+    /// Renders the table within `limit` characters per line, as far as possible: omits the optional columns, then wraps the last
+    /// column.
     pub(crate) fn render_within(&self, limit: usize, color: bool) -> String {
         let mut table = self.clone();
-        for title in self.yields {
+        for title in self.optional_columns {
             if table.width() <= limit {
                 break;
             }
-            table.leave_out(title);
+            table.remove_column(title);
         }
         if table.width() > limit {
             table.wrap_last(limit);
@@ -138,7 +138,7 @@ impl Table {
         self.indent.len() + widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1)
     }
 
-    fn leave_out(&mut self, title: &str) {
+    fn remove_column(&mut self, title: &str) {
         let Some(index) = self.header.iter().position(|column| *column == title) else { return };
         self.header.remove(index);
         for row in self.rows.iter_mut().filter(|row| index < row.len()) {
@@ -146,13 +146,13 @@ impl Table {
         }
     }
 
-    /// Wraps the last column onto further rows, so that lines fit within `limit`, unless that leaves it less than
+    /// Wraps the last column onto further rows, so that lines fit within `limit`, unless the column would be narrower than
     /// [`WRAPPED_MIN`].
     fn wrap_last(&mut self, limit: usize) {
         let columns = self.widths().len();
         let last = self.widths().pop().unwrap_or(0);
-        let room = limit.saturating_sub(self.width() - last);
-        if room < WRAPPED_MIN {
+        let max_width = limit.saturating_sub(self.width() - last);
+        if max_width < WRAPPED_MIN {
             return;
         }
         let wrap = |row: Vec<Cell>| {
@@ -161,11 +161,11 @@ impl Table {
             }
             let Some(cell) = row.last().cloned() else { return vec![row] };
             let blank = Cell { text: String::new(), tone: Tone::Plain };
-            let mut before = row[..columns - 1].to_vec();
+            let mut leading_cells = row[..columns - 1].to_vec();
             let mut rows = Vec::new();
-            for text in wrapped(&cell.text, room) {
-                rows.push([before, vec![Cell { text, tone: cell.tone }]].concat());
-                before = vec![blank.clone(); columns - 1];
+            for text in wrapped(&cell.text, max_width) {
+                rows.push([leading_cells, vec![Cell { text, tone: cell.tone }]].concat());
+                leading_cells = vec![blank.clone(); columns - 1];
             }
             rows
         };
@@ -173,17 +173,17 @@ impl Table {
     }
 }
 
-/// Wraps `text` at spaces to lines of at most `room` characters. Longer words are also broken after commas and slashes;
-/// without those, they stay whole.
-fn wrapped(text: &str, room: usize) -> Vec<String> {
-    let is_long = |word: &str| word.trim_end().chars().count() > room;
+/// Wraps `text` at spaces to lines of at most `max_width` characters. Longer words are also broken after commas and slashes;
+/// a word without commas and slashes stays whole.
+fn wrapped(text: &str, max_width: usize) -> Vec<String> {
+    let is_long = |word: &str| word.trim_end().chars().count() > max_width;
     let parts = text
         .split_inclusive(' ')
         .flat_map(|word| word.split_inclusive(move |c| is_long(word) && matches!(c, ',' | '/')));
     let mut lines = vec![String::new()];
     for part in parts {
         let line = lines.last_mut().expect("never empty");
-        if !line.is_empty() && line.chars().count() + part.trim_end().chars().count() > room {
+        if !line.is_empty() && line.chars().count() + part.trim_end().chars().count() > max_width {
             line.truncate(line.trim_end().len());
             lines.push(part.to_owned());
         } else {

@@ -38,8 +38,8 @@ pub(crate) fn percent(share: Option<f64>) -> String {
     share.map_or_else(|| NOTHING.to_owned(), |share| format!("{:.0}%", share * 100.0))
 }
 
-/// `number` with a decimal prefix and `unit`, and with one decimal below 10. The thresholds are those at which it would be
-/// rounded up to 1000 or to 10.
+/// `number` with a decimal prefix and `unit`, and with one decimal below 10. The thresholds are the values at which `number`
+/// would be rounded up to 1000 or to 10.
 fn scaled(number: f64, unit: &str) -> String {
     const STEP: f64 = 1_000.0;
     let mut number = number;
@@ -50,9 +50,11 @@ fn scaled(number: f64, unit: &str) -> String {
         number /= STEP;
         prefix = next;
     }
-    // Bytes have no fractions.
-    let whole = number >= 9.95 || (prefix.is_empty() && (!unit.is_empty() || number == 0.0));
-    if whole { format!("{number:.0}{prefix}{unit}") } else { format!("{number:.1}{prefix}{unit}") }
+    // Single bytes have no fractions, and zero needs none.
+    let is_bytes = !unit.is_empty();
+    let is_whole_already = prefix.is_empty() && (is_bytes || number == 0.0);
+    let omits_decimal = number >= 9.95 || is_whole_already;
+    if omits_decimal { format!("{number:.0}{prefix}{unit}") } else { format!("{number:.1}{prefix}{unit}") }
 }
 
 #[cfg(test)]

@@ -13,53 +13,67 @@ pub(crate) fn text(value: &impl Serialize) -> Result<String, Failure> {
 fn disambiguate(yaml: &str) -> String {
     let mut text = String::with_capacity(yaml.len() + 64);
     // The column of the key or dash of a block scalar, while its lines are skipped.
-    let mut block: Option<usize> = None;
+    let mut block_owner: Option<usize> = None;
     for line in yaml.split_inclusive('\n') {
         let depth = line.len() - line.trim_start_matches(' ').len();
-        let in_block = line.trim().is_empty() || block.is_some_and(|holder| depth > holder);
+        let in_block = line.trim().is_empty() || block_owner.is_some_and(|owner_column| depth > owner_column);
         if in_block {
             text.push_str(line);
             continue;
         }
-        let (holder, start) = value(line, depth);
-        let value = line[start..].trim_end();
-        block = value.starts_with(['|', '>']).then_some(holder);
-        // A key ends with the colon, also if its value is on the next lines.
-        let (key_start, key_end, value) =
-            match (value.strip_suffix(':'), line[holder..start].strip_suffix(": ")) {
-                (_, Some(key)) => (holder, holder + key.len(), value),
-                (Some(key), None) => (start, start + key.len(), ""),
-                (None, None) => (start, start, value),
-            };
-        let between = if value.is_empty() { line[key_end..].trim_end() } else { &line[key_end..start] };
-        let before = &line[..key_start];
-        let key = &line[key_start..key_end];
+        let ValuePosition { owner_column, start } = locate_value(line, depth);
+        let mut value = line[start..].trim_end();
+        block_owner = value.starts_with(['|', '>']).then_some(owner_column);
+
+        let key_range = if let Some(key) = line[owner_column..start].strip_suffix(": ") {
+            owner_column..owner_column + key.len()
+        } else if let Some(key) = value.strip_suffix(':') {
+            // The line has only a key, whose value is on the next lines.
+            value = "";
+            start..start + key.len()
+        } else {
+            // The line has no key, as in a list of scalars.
+            start..start
+        };
+        let between =
+            if value.is_empty() { line[key_range.end..].trim_end() } else { &line[key_range.end..start] };
+        let before = &line[..key_range.start];
+        let key = &line[key_range];
         text.push_str(&format!("{before}{}{between}{}\n", scalar(key), scalar(value)));
     }
     text
 }
 
-/// The column of the key or dash that a line's value belongs to, and the start of that value.
-fn value(line: &str, depth: usize) -> (usize, usize) {
-    let mut holder = depth;
+/// The position of the value in a line.
+struct ValuePosition {
+    /// The column of the key or dash that the value belongs to.
+    owner_column: usize,
+    /// The column at which the value starts.
+    start: usize,
+}
+
+/// Finds the value in `line`, which is indented by `depth` spaces.
+fn locate_value(line: &str, depth: usize) -> ValuePosition {
+    let mut owner_column = depth;
     let mut start = depth;
     while line[start..].starts_with("- ") {
-        holder = start;
+        owner_column = start;
         start += 2;
     }
     match line[start..].find(": ") {
-        Some(colon) => (start, start + colon + 2),
-        None => (holder, start),
+        Some(colon) => ValuePosition { owner_column: start, start: start + colon + 2 },
+        None => ValuePosition { owner_column, start },
     }
 }
 
 /// A scalar of YAML 1.2, written so that it means the same in YAML 1.1.
 fn scalar(plain: &str) -> String {
-    let is_word =
-        ["y", "n", "yes", "no", "on", "off", "=", "<<"].iter().any(|word| plain.eq_ignore_ascii_case(word));
+    let is_keyword = ["y", "n", "yes", "no", "on", "off", "=", "<<"]
+        .iter()
+        .any(|keyword| plain.eq_ignore_ascii_case(keyword));
     let is_numeral = plain.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit())
         && plain.bytes().all(|byte| byte.is_ascii_hexdigit() || b"+-._:x".contains(&byte));
-    if is_word || is_time(plain) || (is_numeral && plain.contains(['_', ':'])) {
+    if is_keyword || is_time(plain) || (is_numeral && plain.contains(['_', ':'])) {
         return format!("'{plain}'");
     }
     // A float needs a point, and its exponent a sign.
@@ -77,8 +91,8 @@ fn scalar(plain: &str) -> String {
 /// Whether the value starts like `2026-01-`, and has only characters of dates and times.
 fn is_time(value: &str) -> bool {
     let bytes = value.as_bytes();
-    let day = bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-';
-    day && bytes.iter().all(|byte| byte.is_ascii_digit() || b"-:.TtZz+ ".contains(byte))
+    let starts_with_date = bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-';
+    starts_with_date && bytes.iter().all(|byte| byte.is_ascii_digit() || b"-:.TtZz+ ".contains(byte))
 }
 
 #[cfg(test)]

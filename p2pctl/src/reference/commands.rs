@@ -134,7 +134,7 @@ fn sections(command: &Command, heading: &str) -> String {
         text += &options(command.get_arguments().filter(|arg| !arg.is_global_set()));
     }
     text += &examples(command);
-    if let Some((_, kinds)) = KINDS.iter().find(|(it, _)| name == format!("p2pctl {it}")) {
+    if let Some((_, kinds)) = KINDS.iter().find(|(verb, _)| name == format!("p2pctl {verb}")) {
         text += &format!("\nThe `kind` of the [structured output](#output) is {kinds}.\n");
     }
     for subcommand in subcommands(command) {
@@ -182,8 +182,8 @@ fn description(arg: &Arg) -> String {
 
 /// The text below the options of `command`. Its indented lines are examples, or lists such as the keys of `top`.
 fn examples(command: &Command) -> String {
-    let below = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let lines: Vec<&str> = below.lines().collect();
+    let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let lines: Vec<&str> = after_help.lines().collect();
     let mut text = String::new();
     let mut language = "usage";
     for run in lines.chunk_by(|one, next| one.starts_with("  ") == next.starts_with("  ")) {
@@ -244,7 +244,8 @@ fn the_page_of_commands_names_every_kind_of_output() {
 
 /// Finds the kinds that the source files below `directory` pass to [`crate::output::Output`].
 fn add_kinds(directory: &Path, kinds: &mut BTreeSet<String>) {
-    let before = [".list(\"", ".next_list(\"", ".object(\"", ".next(\"", ".tell(\"", "constKIND:&str=\""];
+    let before =
+        [".list(\"", ".next_list(\"", ".object(\"", ".next(\"", ".print_to_stderr(\"", "constKIND:&str=\""];
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("readable").path();
         if path.is_dir() {

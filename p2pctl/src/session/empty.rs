@@ -1,4 +1,4 @@
-//! Credentials that are set but empty, as a job's are when its secret is missing.
+//! Credentials that are set but empty, as in a CI job whose secret is missing.
 
 use super::TokenSource;
 use crate::{cli::GlobalOptions, error::Failure};

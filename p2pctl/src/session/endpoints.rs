@@ -34,14 +34,14 @@ impl FromStr for EndpointList {
 impl Session<'_> {
     /// The endpoint that the session has last connected to, or else the first.
     pub(crate) fn endpoint(&self) -> Endpoint {
-        match &*self.used.borrow() {
-            Some(used) => used.clone(),
+        match &*self.endpoint_in_use.borrow() {
+            Some(endpoint_in_use) => endpoint_in_use.clone(),
             None => self.global.endpoint().clone(),
         }
     }
 
-    /// The endpoints to try after [`Self::endpoint`]. All must be of its kind, because that decides which credentials are sent,
-    /// and whether a node can prove its role.
+    /// The endpoints to try after [`Self::endpoint`]. All endpoints must be of the same kind, because the kind decides which
+    /// credentials are sent, and whether a node can prove its role.
     pub(super) fn other_endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
         let first = self.endpoint();
         let mut others = self.global.endpoints();
@@ -55,9 +55,9 @@ impl Session<'_> {
         Ok(others)
     }
 
-    /// Records that a connection leads to `entry`, so that the command's further connections start at the same node. Tells the
+    /// Records that a connection leads to `entry`, so that the command's further connections start at the same node. Notifies the
     /// user of a change, since many commands show or change only the node that they reach.
-    pub(super) fn note_entry(&self, entry: Endpoint) {
+    pub(super) fn record_entry(&self, entry: Endpoint) {
         let before = self.endpoint();
         if entry == before {
             return;
@@ -65,7 +65,7 @@ impl Session<'_> {
         if let Some(output) = self.warnings {
             output.note(&format!("using {entry} instead of {before}"));
         }
-        self.used.replace(Some(entry));
+        self.endpoint_in_use.replace(Some(entry));
     }
 }
 

@@ -21,33 +21,33 @@ use std::{
 
 mod empty;
 mod endpoints;
-mod lasting;
+mod failover;
 mod token;
 
 pub(crate) use empty::refuse_empty_credentials;
 pub(crate) use endpoints::EndpointList;
-pub(crate) use lasting::{Lasting, endpoints_of, may_pass};
+pub(crate) use failover::{FailoverConnection, endpoints_of, may_pass};
 pub(crate) use token::TokenSource;
 
 /// Advice for callers that the node does not accept.
 const ADMIN_ADVICE: &str = "Pass --cert FILE --key FILE of an admin (or set P2PCTL_CERT and P2PCTL_KEY); \
      `p2pctl certs issue --admin NAME` creates them on the host with the CA's key";
 
-/// Advice for callers that have shown nothing. A pipeline whose secret is missing must not be sent for an admin's key.
+/// Advice for callers without credentials. A pipeline whose secret is missing must not be advised to use an admin's key.
 const TOKEN_ADVICE: &str = "Pass an access token with --token @FILE or P2PCTL_TOKEN, which is not set";
 
 /// Advice for changing a service while no coordinator can do it.
 const LOCAL_ADVICE: &str = "Without a coordinator, root or a user that `access` lists can drain, enable and deploy \
      on the server's own host: at its socket, without a token, --node or --all";
 
-/// One run of p2pctl, with the first of its endpoints that answers.
+/// One run of p2pctl, with the first of its endpoints that responds.
 pub(crate) struct Session<'a> {
     global: &'a GlobalOptions,
     /// Cached, because standard input can be read only once.
     token: OnceCell<Option<Token>>,
-    /// The endpoint in use, if the first one was passed over.
-    used: RefCell<Option<Endpoint>>,
-    /// Where to warn that the token ends soon, or that an endpoint was passed over.
+    /// The endpoint in use, if the first endpoint was skipped.
+    endpoint_in_use: RefCell<Option<Endpoint>>,
+    /// Where to warn that the token expires soon, or that an endpoint was skipped.
     warnings: Option<&'a Output>,
 }
 
@@ -68,10 +68,10 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, Conn
 impl<'a> Session<'a> {
     /// A session with the node that the flags name. It does not connect yet.
     pub(crate) fn new(global: &'a GlobalOptions) -> Self {
-        Self { global, token: OnceCell::new(), used: RefCell::new(None), warnings: None }
+        Self { global, token: OnceCell::new(), endpoint_in_use: RefCell::new(None), warnings: None }
     }
 
-    /// The same session, which warns at `output` if it uses a token that ends soon.
+    /// The same session, which warns at `output` if it uses a token that expires soon.
     pub(crate) fn warning_at(self, output: &'a Output) -> Self {
         Self { warnings: Some(output), ..self }
     }
@@ -87,13 +87,13 @@ impl<'a> Session<'a> {
     }
 
     /// Connects without a token, to a node that may see `token` in a request.
-    pub(crate) async fn connect_to_show(&self, token: Option<&Token>) -> Result<Connection, Failure> {
-        self.connect_as(&guarded(self.options_without_token()?, token)?).await
+    pub(crate) async fn connect_to_send_token(&self, token: Option<&Token>) -> Result<Connection, Failure> {
+        self.connect_as(&restricted_for_token(self.options_without_token()?, token)?).await
     }
 
-    /// Connects without a token, to a node that shows a coordinator's certificate. The caller is about to send it an
+    /// Connects without a token, to a node that presents a coordinator's certificate. The caller is about to send it an
     /// ID token, which a stolen worker could exchange.
-    pub(crate) async fn connect_to_show_id_token(&self) -> Result<Connection, Failure> {
+    pub(crate) async fn connect_to_send_id_token(&self) -> Result<Connection, Failure> {
         let options = coordinators_only(self.options_without_token()?);
         if options.endpoint.is_plain() {
             return Err(id_token_not_sent(&options.endpoint));
@@ -106,19 +106,25 @@ impl<'a> Session<'a> {
         self.connect_or(options, not_sent).await
     }
 
-    /// Connects with `options`. If they require a coordinator, a TLS failure is explained by [`Self::withheld`].
+    /// Connects with `options`. If they require a coordinator, a TLS failure is explained by [`Self::explain_withheld_token`].
     async fn connect_or(&self, options: &ConnectOptions, not_sent: NotSent) -> Result<Connection, Failure> {
         match self.dial(options).await {
             Err(error @ ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
-                Err(self.withheld(options, &error, not_sent).await)
+                Err(self.explain_withheld_token(options, &error, not_sent).await)
             }
             result => result.map_err(|error| self.connect_failure(&error)),
         }
     }
 
-    /// Why a token that may write was not sent: the node is no coordinator, unless it cannot be trusted at all. `causes` says why
+    /// Explains why a token that may write was not sent. A second connection, without the token and for any role, distinguishes
+    /// two cases: if it succeeds, the node is no coordinator; otherwise, the node cannot be trusted at all. `causes` says why
     /// each endpoint has failed.
-    async fn withheld(&self, options: &ConnectOptions, causes: &ConnectError, not_sent: NotSent) -> Failure {
+    async fn explain_withheld_token(
+        &self,
+        options: &ConnectOptions,
+        causes: &ConnectError,
+        not_sent: NotSent,
+    ) -> Failure {
         let connection = match self.open(&ConnectOptions { role: None, token: None, ..options.clone() }).await
         {
             Ok(connection) => connection,
@@ -128,10 +134,10 @@ impl<'a> Session<'a> {
         if options.others.is_empty() { failure } else { failure.line(&causes.to_string()) }
     }
 
-    /// Connects to one of the session's endpoints, which becomes the one in use.
+    /// Connects to one of the session's endpoints, which becomes the endpoint in use.
     async fn dial(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
         let connection = self.open(options).await?;
-        self.note_entry(connection.channel().entry().await);
+        self.record_entry(connection.channel().entry().await);
         Ok(connection)
     }
 
@@ -170,45 +176,47 @@ impl<'a> Session<'a> {
         waiting(WAITING, call).await.map_err(|error| self.lookup_failure(&error, listing))
     }
 
-    /// Performs an action that only coordinators can: at the session's node or, if that is not one, at a coordinator that it
-    /// names. Over TLS, the action is requested only of nodes whose certificate has the coordinator role: any other node could
-    /// falsely report success.
+    /// Performs an action that only coordinators can: at the session's node or, if that node is no coordinator, at a coordinator
+    /// that the node names. Over TLS, the action is requested only of nodes whose certificate has the coordinator role: any other
+    /// node could falsely report success.
     pub(crate) async fn at_coordinator<T>(
         &self,
         output: &Output,
-        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        self.at_coordinator_as(coordinators_only(self.connect_options()?), output, act).await
+        self.at_coordinator_as(coordinators_only(self.connect_options()?), output, action).await
     }
 
-    /// Like [`Self::at_coordinator`], for a change of a service at another member, whose own host could make it, too.
+    /// Like [`Self::at_coordinator`], for a change of a service at another member, which could also be made on that member's own
+    /// host.
     pub(crate) async fn at_coordinator_for_service<T>(
         &self,
         output: &Output,
-        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        // `LOCAL_ADVICE` helps only if no coordinator has answered; a referral to another one is no response.
-        let has_answered = Cell::new(false);
-        let watched = async |connection: &Connection| {
-            let result = act(connection).await;
+        // `LOCAL_ADVICE` helps only if no coordinator has responded; a referral to a coordinator is no such response.
+        let has_responded = Cell::new(false);
+        let tracked_action = async |connection: &Connection| {
+            let result = action(connection).await;
             let is_referral = result.as_ref().is_err_and(|error| error.detail("coordinators").is_some());
-            has_answered.set(!is_referral);
+            has_responded.set(!is_referral);
             result
         };
-        let result = self.at_coordinator(output, watched).await;
+        let result = self.at_coordinator(output, tracked_action).await;
         result.map_err(|failure| {
-            let is_local_mistake = matches!(failure.exit, Exit::Usage | Exit::Denied);
-            if has_answered.get() || is_local_mistake { failure } else { failure.hint(LOCAL_ADVICE) }
+            let is_caller_error = matches!(failure.exit, Exit::Usage | Exit::Denied);
+            if has_responded.get() || is_caller_error { failure } else { failure.hint(LOCAL_ADVICE) }
         })
     }
 
-    /// Like [`Self::at_coordinator`], with the certificate alone: for actions that require one, and verbs that act on the token.
+    /// Like [`Self::at_coordinator`], with only the certificate: for actions that require a certificate, and for verbs that
+    /// revoke the token.
     pub(crate) async fn at_coordinator_without_token<T>(
         &self,
         output: &Output,
-        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        self.at_coordinator_as(coordinators_only(self.options_without_token()?), output, act).await
+        self.at_coordinator_as(coordinators_only(self.options_without_token()?), output, action).await
     }
 
     /// Like [`Self::at_coordinator`], for actions whose result proves itself, such as an issued access token. Any trusted
@@ -216,34 +224,34 @@ impl<'a> Session<'a> {
     pub(crate) async fn at_any_coordinator<T>(
         &self,
         output: &Output,
-        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
-        self.at_coordinator_as(self.connect_options()?, output, act).await
+        self.at_coordinator_as(self.connect_options()?, output, action).await
     }
 
-    /// Performs `act` at the node of `options`. If that refuses and names coordinators, performs it at the first of those that
-    /// can be reached.
+    /// Performs `action` at the node of `options`. If that node refuses and names coordinators, performs the action at the first
+    /// reachable coordinator.
     async fn at_coordinator_as<T>(
         &self,
         options: ConnectOptions,
         output: &Output,
-        act: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         let error = match self.dial(&options).await {
-            Ok(connection) => match waiting(WAITING, act(&connection)).await {
-                Ok(done) => return Ok(done),
+            Ok(connection) => match waiting(WAITING, action(&connection)).await {
+                Ok(result) => return Ok(result),
                 Err(error) => error,
             },
             Err(error @ ConnectError::Tls { refused_by_node: false, .. })
                 if options.token.as_ref().is_some_and(Token::may_write) =>
             {
-                return Err(self.withheld(&options, &error, not_sent).await);
+                return Err(self.explain_withheld_token(&options, &error, not_sent).await);
             }
             Err(error @ ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
                 if !options.others.is_empty() {
                     output.note(&error.to_string());
                 }
-                self.refusal(&options).await?
+                self.request_referral(&options).await?
             }
             Err(error) => return Err(self.connect_failure(&error)),
         };
@@ -254,15 +262,16 @@ impl<'a> Session<'a> {
                 .call_failure(&error)
                 .hint("Run this command on a coordinator's host: one of those that are named"));
         }
-        let why = error.to_string();
-        let mut named = error.coordinators();
+        let reason = error.to_string();
+        let mut coordinators = error.coordinators();
         // A node must not lead a caller away from TLS, without which no role is proven.
-        named.retain(|endpoint| options.endpoint.is_plain() || !endpoint.is_plain());
-        named.truncate(COORDINATORS_TRIED);
-        if let Some((first, others)) = named.split_first() {
-            let list: Vec<String> = named.iter().map(ToString::to_string).collect();
-            let why = why.split("; ask ").next().unwrap_or_default();
-            output.note(&format!("{why}; trying {}", list.join(", ")));
+        coordinators.retain(|endpoint| options.endpoint.is_plain() || !endpoint.is_plain());
+        coordinators.truncate(COORDINATORS_TRIED);
+        if let Some((first, others)) = coordinators.split_first() {
+            let list: Vec<String> = coordinators.iter().map(ToString::to_string).collect();
+            // The message ends with the coordinators to contact, which the note lists itself.
+            let reason = reason.split("; ask ").next().unwrap_or_default();
+            output.note(&format!("{reason}; trying {}", list.join(", ")));
             let referred = ConnectOptions {
                 endpoint: first.clone(),
                 others: others.to_vec(),
@@ -271,7 +280,7 @@ impl<'a> Session<'a> {
             };
             match self.open(&referred).await {
                 Ok(coordinator) => {
-                    return self.response(act(&coordinator)).await;
+                    return self.response(action(&coordinator)).await;
                 }
                 Err(error) => output.note(&error.to_string()),
             }
@@ -279,19 +288,17 @@ impl<'a> Session<'a> {
         Err(self.call_failure(&error))
     }
 
-    /// The refusal of a node without the coordinator role in its certificate, which names the coordinators. It is provoked by a
-    /// read-only request: the connection may lead to a coordinator after all, which would perform the action.
-    async fn refusal(&self, options: &ConnectOptions) -> Result<CallError, Failure> {
-        let anybody = ConnectOptions { role: None, ..options.clone() };
-        let connection = self.open(&anybody).await.map_err(|error| self.connect_failure(&error))?;
-        // A token with rights asks for the history of the policy, and any other caller for the join tokens.
+    /// The refusal of a node without the coordinator role in its certificate, which names the coordinators. A read-only request
+    /// provokes the refusal, since the connection may lead to a coordinator after all, which would perform the action.
+    async fn request_referral(&self, options: &ConnectOptions) -> Result<CallError, Failure> {
+        let any_role = ConnectOptions { role: None, ..options.clone() };
+        let connection = self.open(&any_role).await.map_err(|error| self.connect_failure(&error))?;
+        // Only coordinators serve these two requests. A token with rights requests the history of the policy, and any other
+        // caller the join tokens.
         let request = async {
-            if options
-                .token
-                .as_ref()
-                .and_then(Token::scope)
-                .is_some_and(|scope| scope.rights().next().is_some())
-            {
+            let scope = options.token.as_ref().and_then(Token::scope);
+            let has_rights = scope.is_some_and(|scope| scope.rights().next().is_some());
+            if has_rights {
                 connection.policy_history().await.map(drop)
             } else {
                 connection.list_join_tokens().await.map(drop)
@@ -308,14 +315,14 @@ impl<'a> Session<'a> {
     }
 
     /// Whether a token was sent to the node.
-    fn has_shown_token(&self) -> bool {
+    fn has_sent_token(&self) -> bool {
         self.token.get().is_some_and(Option::is_some)
     }
 
     /// The token that authenticates the caller.
     pub(crate) fn token(&self) -> Result<Option<Token>, Failure> {
-        if let Some(known) = self.token.get() {
-            return Ok(known.clone());
+        if let Some(cached) = self.token.get() {
+            return Ok(cached.clone());
         }
         let token = self.global.token.as_ref().map(TokenSource::token).transpose()?;
         if let Some(output) = self.warnings
@@ -340,7 +347,7 @@ impl<'a> Session<'a> {
     /// The connection options, with all files read.
     pub(crate) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
         let token = self.token()?;
-        let options = guarded(self.options_without_token()?, token.as_ref())?;
+        let options = restricted_for_token(self.options_without_token()?, token.as_ref())?;
         Ok(ConnectOptions { token, ..options })
     }
 
@@ -349,7 +356,7 @@ impl<'a> Session<'a> {
         crate::files::read_pem(path).map_err(|error| {
             let failure = Failure::usage(format!("cannot read {}: {error}", path.display()));
             let missing = error.kind() == io::ErrorKind::NotFound;
-            let context = if missing { self.global.chosen.as_ref() } else { None };
+            let context = if missing { self.global.selected_context.as_ref() } else { None };
             match context.and_then(|context| context.advice_for(path)) {
                 Some(advice) => failure.hint(&advice),
                 None => failure,
@@ -373,7 +380,7 @@ impl<'a> Session<'a> {
         let mut options = self.connect_options()?;
         if options.endpoint.socket().is_some()
             && options.ca_pem.is_none()
-            && let Some(admin) = Context::admin_at_hand(cluster)
+            && let Some(admin) = Context::readable_admin(cluster)
         {
             self.load_certificates(&mut options, [&admin.ca, &admin.cert, &admin.key])?;
         }
@@ -401,11 +408,13 @@ impl<'a> Session<'a> {
 
     /// Turns a connection error into a failure with advice, which names the context in use.
     pub(crate) fn connect_failure(&self, error: &ConnectError) -> Failure {
-        let failure = self.advise(error);
+        let failure = self.failure_with_advice(error);
         let global = &self.global;
         // The context is in use if it has supplied the endpoint or the CA.
-        let in_use =
-            global.chosen.as_ref().filter(|context| global.endpoint_of.is_some() || context.ca == global.ca);
+        let in_use = global
+            .selected_context
+            .as_ref()
+            .filter(|context| global.endpoint_context.is_some() || context.ca == global.ca);
         match in_use.map(|context| format!("context {}", context.name)) {
             Some(context) if !failure.message.contains(&context) => {
                 failure.hint(&format!("You are using the {context}; `p2pctl context list` shows the others"))
@@ -415,14 +424,14 @@ impl<'a> Session<'a> {
     }
 
     /// The failure for `error`, with the advice that fits it. Of the arms for one kind of error, the most specific comes first.
-    fn advise(&self, error: &ConnectError) -> Failure {
+    fn failure_with_advice(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
-        let stopped =
+        let stop_reason =
             || if self.global.endpoint_given() { None } else { crate::commands::host::why_stopped() };
         match error {
-            ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_of.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
-            ConnectError::NoCa if let Some(why) = stopped() => Failure::usage(why),
-            ConnectError::Unreachable { .. } if let Some(why) = stopped() => Failure::unreachable(format!("{message}; {why}")),
+            ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_context.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
+            ConnectError::NoCa if let Some(reason) = stop_reason() => Failure::usage(reason),
+            ConnectError::Unreachable { .. } if let Some(reason) = stop_reason() => Failure::unreachable(format!("{message}; {reason}")),
             ConnectError::NoCa if crate::commands::certs::generate::awaits_admin() => {
                 Failure::usage(message).hint("`p2pctl certs generate` makes you an admin with the CA in this directory")
             }
@@ -432,7 +441,7 @@ impl<'a> Session<'a> {
                  with `p2pctl dev`",
                 self.endpoint()
             )),
-            ConnectError::Files { .. } => Failure::usage(message).hint(&format!("Check {}", self.files())),
+            ConnectError::Files { .. } => Failure::usage(message).hint(&format!("Check {}", self.describe_files())),
             ConnectError::Stalled { .. } => Failure::timed_out(message).hint(STALL_ADVICE),
             ConnectError::Unreachable { endpoint, .. } if endpoint.socket().is_some() => {
                 Failure::unreachable(message).hint(
@@ -442,7 +451,7 @@ impl<'a> Session<'a> {
             ConnectError::Unreachable { endpoint, .. } if endpoint.is_plain() => {
                 Failure::unreachable(message).hint("If the node uses TLS, omit http://")
             }
-            ConnectError::Unreachable { .. } => Failure::unreachable(message).hint(&match &self.global.endpoint_of {
+            ConnectError::Unreachable { .. } => Failure::unreachable(message).hint(&match &self.global.endpoint_context {
                 Some(context) => format!(
                     "Is the node of context {context} running? Choose another node with --endpoint HOST:PORT, or \
                      another context with --context NAME"
@@ -454,11 +463,11 @@ impl<'a> Session<'a> {
             ConnectError::TimedOut { .. } => Failure::timed_out(message)
                 .hint("Its host may be down, overloaded or behind a firewall. Use --timeout to wait longer"),
             ConnectError::Tls { refused_by_node: true, .. } => {
-                let shown = match &self.global.cert {
+                let certificate_note = match &self.global.cert {
                     Some(cert) => format!("Your certificate is {}. ", cert.display()),
                     None => String::new(),
                 };
-                Failure::untrusted(message).hint(&format!("{shown}{ADMIN_ADVICE}"))
+                Failure::untrusted(message).hint(&format!("{certificate_note}{ADMIN_ADVICE}"))
             }
             ConnectError::Tls { distrust: Some(Distrust::WrongName), .. } => Failure::untrusted(message).hint(
                 "Pass one of those names in --endpoint. Or add yours with `p2pctl certs generate --node NODE_ID:ROLE --san NAME \
@@ -491,9 +500,9 @@ impl<'a> Session<'a> {
             ErrorKind::Unauthenticated if error.detail(p2p_gossip::revocation::STATE_LOST).is_some() => {
                 Failure::unauthenticated(message)
             }
-            ErrorKind::Unauthenticated if self.has_shown_token() => Failure::unauthenticated(message)
+            ErrorKind::Unauthenticated if self.has_sent_token() => Failure::unauthenticated(message)
                 .hint("`p2pctl token inspect` shows your token's claims and why a node refuses it"),
-            ErrorKind::Denied if self.has_shown_token() => Failure::denied(message),
+            ErrorKind::Denied if self.has_sent_token() => Failure::denied(message),
             ErrorKind::Unauthenticated if self.global.cert.is_none() && self.token.get().is_some() => {
                 Failure::unauthenticated(message)
                     .hint(TOKEN_ADVICE)
@@ -536,7 +545,7 @@ impl<'a> Session<'a> {
     }
 
     /// The flags `--ca`, `--cert` and `--key` with their files, for a message.
-    fn files(&self) -> String {
+    fn describe_files(&self) -> String {
         let named = [("--ca", &self.global.ca), ("--cert", &self.global.cert), ("--key", &self.global.key)];
         let named =
             named.iter().filter_map(|(flag, file)| Some(format!("{flag} {}", file.as_ref()?.display())));
@@ -549,8 +558,8 @@ fn coordinators_only(options: ConnectOptions) -> ConnectOptions {
     ConnectOptions { role: Some(Role::Coordinator), ..options }
 }
 
-/// The options, restricted to nodes that may see `token`. A stolen worker could use one that may write.
-fn guarded(options: ConnectOptions, token: Option<&Token>) -> Result<ConnectOptions, Failure> {
+/// The options, restricted to nodes that may see `token`. A stolen worker could use a token that may write.
+fn restricted_for_token(options: ConnectOptions, token: Option<&Token>) -> Result<ConnectOptions, Failure> {
     let Some(scope) = token.and_then(Token::scope).filter(|scope| scope.may_write()) else {
         return Ok(options);
     };
@@ -564,7 +573,7 @@ fn guarded(options: ConnectOptions, token: Option<&Token>) -> Result<ConnectOpti
     }
 }
 
-/// Makes the failure for a token that was kept from a node which is no coordinator.
+/// Makes the failure for a token that was withheld from a node which is no coordinator.
 type NotSent = fn(&Endpoint) -> Failure;
 
 fn id_token_not_sent(endpoint: &Endpoint) -> Failure {

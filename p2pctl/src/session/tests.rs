@@ -43,19 +43,19 @@ fn a_status_of_the_node_becomes_its_exit_code() {
 }
 
 #[test]
-fn who_asks_for_an_unknown_name_is_told_the_nearest_or_where_all_are() {
-    let told = |nearest: Option<&str>| {
+fn an_unknown_name_yields_the_nearest_name_or_the_list_command() {
+    let message_for = |nearest: Option<&str>| {
         let global = global(&[]);
         let status = Fault::new(Reason::NotFound, "c knows no node w1").suggesting(nearest).to_status();
         let error = CallError::new(status, global.endpoint(), Duration::from_secs(1));
         Session::new(&global).lookup_failure(&error, "p2pctl cluster nodes").message
     };
-    assert_eq!(told(None), "c knows no node w1. `p2pctl cluster nodes` lists them all");
-    assert_eq!(told(Some("w-1")), "c knows no node w1; did you mean w-1?");
+    assert_eq!(message_for(None), "c knows no node w1. `p2pctl cluster nodes` lists them all");
+    assert_eq!(message_for(Some("w-1")), "c knows no node w1; did you mean w-1?");
 }
 
 #[test]
-fn the_anonymous_are_told_which_flags_to_pass() {
+fn anonymous_callers_get_advice_on_flags() {
     let failure = failure_of(&[], Code::Unauthenticated, "who are you");
     assert!(
         failure.message.starts_with("who are you. Pass --cert FILE --key FILE of an admin"),
@@ -65,7 +65,7 @@ fn the_anonymous_are_told_which_flags_to_pass() {
 
 #[test]
 fn the_refusal_of_a_certificate_is_left_to_name_its_own_remedy() {
-    let told = |metadata: &[(&str, &str)]| {
+    let message_for = |metadata: &[(&str, &str)]| {
         let facts = metadata.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         let details =
             ErrorDetails::with_error_info("PERMISSION_DENIED", "p2p.v1", facts.collect::<HashMap<_, _>>());
@@ -74,8 +74,8 @@ fn the_refusal_of_a_certificate_is_left_to_name_its_own_remedy() {
         let error = CallError::new(status, global.endpoint(), Duration::from_secs(1));
         Session::new(&global).call_failure(&error).message
     };
-    assert_eq!(told(&[("principal", "spiffe://c/worker/w")]), "no");
-    assert_eq!(told(&[]), "no");
+    assert_eq!(message_for(&[("principal", "spiffe://c/worker/w")]), "no");
+    assert_eq!(message_for(&[]), "no");
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn beginning_at(endpoint: &Endpoint, certificates: &Path) -> GlobalOptions {
     global(&["--endpoint", &endpoint.to_string(), "--ca", &ca])
 }
 
-/// Performs a coordinator's action, starting at `endpoint`. Only `coordinator` may be asked to perform it.
+/// Performs a coordinator's action, starting at `endpoint`. Only `coordinator` may receive the request for the action.
 async fn act_at(
     endpoint: &Endpoint,
     certificates: &Path,
@@ -209,7 +209,7 @@ async fn act_at(
 }
 
 #[tokio::test]
-async fn a_worker_is_asked_who_is_a_coordinator_but_not_to_do_their_work() {
+async fn a_worker_gets_a_referral_request_but_never_the_action() {
     let certificates = certificates();
     let coordinator = node(certificates.path(), "c-1", Role::Coordinator, no_tokens).await;
     let pretender = node(certificates.path(), "w-1", Role::Worker, no_tokens).await;
@@ -238,7 +238,7 @@ async fn what_proves_itself_is_taken_from_any_certificate() {
 }
 
 #[tokio::test]
-async fn of_several_endpoints_only_a_coordinator_is_asked_to_act() {
+async fn of_several_endpoints_only_a_coordinator_gets_the_action() {
     let certificates = certificates();
     let coordinator = node(certificates.path(), "c-1", Role::Coordinator, no_tokens).await;
     let pretender = node(certificates.path(), "w-1", Role::Worker, no_tokens).await;

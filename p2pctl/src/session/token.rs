@@ -1,4 +1,4 @@
-//! The caller's access token: its source, which is the command line, a file or standard input, and its end.
+//! The caller's access token: its source, which is the command line, a file or standard input, and its expiry.
 
 use crate::error::Failure;
 use anyhow::Context as _;
@@ -12,7 +12,7 @@ const MAX_BYTES: u64 = 64 * 1024;
 
 /// In seconds.
 const DAY: i64 = 86_400;
-/// For how long before its end such a token causes a warning; it covers a weekend.
+/// For how long before its expiry a long-lived token causes a warning. The period covers a weekend.
 const NOTICE_SECONDS: i64 = 3 * DAY;
 
 /// `TOKEN`, `@FILE` or `-`.
@@ -20,7 +20,7 @@ const NOTICE_SECONDS: i64 = 3 * DAY;
 pub(crate) enum TokenSource {
     /// The token itself.
     Text(String),
-    /// A file that holds it.
+    /// A file that holds the token.
     File(PathBuf),
     /// Standard input.
     Stdin,
@@ -58,9 +58,9 @@ impl TokenSource {
             Self::Text(text) => Ok(text.clone()),
             Self::File(path) => File::open(path)
                 .map_err(anyhow::Error::from)
-                .and_then(bounded)
+                .and_then(read_bounded)
                 .with_context(|| format!("cannot read the token from {}", path.display())),
-            Self::Stdin => bounded(std::io::stdin().lock()).context("cannot read the token from stdin"),
+            Self::Stdin => read_bounded(std::io::stdin().lock()).context("cannot read the token from stdin"),
         };
         text.map(|text| without_scheme(text.trim()).to_owned())
             .map_err(|error| Failure::usage(format!("{error:#}")))
@@ -82,7 +82,7 @@ impl TokenSource {
     }
 }
 
-/// The warning for a token with this `lifetime`, if it ends soon. All times are Unix seconds.
+/// The warning for a token with this `lifetime`, if the token is long-lived and expires soon. All times are Unix seconds.
 pub(super) fn expiry_warning(lifetime: &Range<i64>, now: i64) -> Option<String> {
     let left = lifetime.end.saturating_sub(now);
     if !is_long_lived(lifetime) || !(1..=NOTICE_SECONDS).contains(&left) {
@@ -100,7 +100,7 @@ fn without_scheme(text: &str) -> &str {
     split.map_or(text, |(_, token)| token.trim_start())
 }
 
-fn bounded(from: impl Read) -> anyhow::Result<String> {
+fn read_bounded(from: impl Read) -> anyhow::Result<String> {
     let mut text = String::new();
     let read = text::reader(from).take(MAX_BYTES + 1).read_to_string(&mut text)?;
     anyhow::ensure!(read as u64 <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_from_the_line_or_a_file_and_is_not_shown() {
+    fn a_token_comes_from_the_line_or_a_file_and_is_never_printed() {
         let source = |text: &str| text.parse::<TokenSource>().expect("any text does");
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("token");

@@ -1,4 +1,4 @@
-//! Who may call what, as the gate of a node decides it.
+//! Who may call what, as a node's authorization decides it.
 
 use super::{Draft, argument, listed, workload_entry};
 use p2p_policy::{Allow, Decision, NameGlob, Policy, Rule, Workload, as_caller};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub struct Methods {
     /// The methods.
     pub glob: MethodGlob,
-    /// What their service speaks.
+    /// The protocol of their service.
     pub protocol: Option<Protocol>,
 }
 
@@ -27,43 +27,46 @@ impl Methods {
     }
 }
 
-/// That a caller is admitted, and why.
+/// A caller that the policy admits, with the reason.
 #[derive(Debug)]
 pub struct Admission<'a> {
     /// The caller.
     pub caller: Allow,
-    /// The rule that lists it; `None` if the default or `mode: audit` admits it.
+    /// The rule that lists the caller; `None` if the default or `mode: audit` admits the caller.
     pub rule: Option<&'a Rule>,
-    /// Whether only `mode: audit` does.
+    /// Whether only `mode: audit` admits the caller.
     pub is_audited: bool,
-    /// Whether a listener for the service admits it, too.
+    /// Whether a listener for the service admits the caller, too.
     pub at_listener: bool,
     /// Whether the caller is `node`, and workers are not admitted.
     pub is_coordinators_only: bool,
-    /// Whether it is admitted through a worker that is not trusted to forward a certificate.
+    /// Whether the caller is admitted through a worker that is not trusted to forward a certificate.
     pub through_any_node: bool,
     /// The `via` of the rule for the methods.
     pub via: Option<&'a [NameGlob]>,
 }
 
-/// No rule names this cluster, so a rule for some certificates does not pass for one for all of their role.
+/// The cluster of the sample certificates. No rule names this cluster, so a sample matches only the rules for its whole role, and
+/// never a rule for particular certificates.
 const OTHER_CLUSTER: &str = "any-other-cluster";
 
 fn other_cluster() -> ClusterId {
     OTHER_CLUSTER.parse().expect("a valid id")
 }
 
-/// What `policy` decides if a typical caller among `who` calls `path`.
-pub(super) fn decide(policy: &Policy, who: &Allow, path: &str) -> Decision {
-    as_caller(who, &other_cluster(), |requester| policy.decide_typical(requester, path))
+/// What `policy` decides if a typical caller that matches `caller` calls `path`.
+pub(super) fn decide(policy: &Policy, caller: &Allow, path: &str) -> Decision {
+    as_caller(caller, &other_cluster(), |requester| policy.decide_typical(requester, path))
 }
 
-/// Whether the provider admits a typical caller among `who` whose call has entered at some other worker.
-fn is_admitted_through_worker(policy: &Policy, who: &Allow, path: &str) -> bool {
+/// Whether the provider admits a typical caller that matches `caller`, if the call has entered at some other worker.
+fn is_admitted_through_worker(policy: &Policy, caller: &Allow, path: &str) -> bool {
     let cluster = other_cluster();
     let worker =
         SpiffeId::new(cluster.clone(), Role::Worker, "any-other-worker".parse().expect("a valid id"));
-    as_caller(who, &cluster, |requester| policy.decide_typical(&requester.forwarded(&worker), path).allowed)
+    as_caller(caller, &cluster, |requester| {
+        policy.decide_typical(&requester.forwarded(&worker), path).allowed
+    })
 }
 
 /// The workloads that the rules for `path` name.
@@ -82,26 +85,27 @@ impl Draft {
         globs.into_iter().map(|glob| Methods { glob: glob.clone(), protocol: methods.protocol }).collect()
     }
 
-    /// A workload that is not among the `named`. Rules treat all of those alike, so it stands for them.
+    /// A workload that is not among the `named`. Rules treat all such workloads alike, so one sample stands for all.
     fn unnamed_workload(&self, named: &BTreeSet<&str>) -> Option<&str> {
         self.policy.workloads.keys().map(|name| &**name).find(|name| !named.contains(name))
     }
 
-    /// The `named` workloads, one that stands for the others, each kind of caller, and those whom the rule for `path` names.
+    /// The callers worth testing: the `named` workloads, one sample of the other workloads, each kind of caller, and the callers
+    /// that the rule for `path` names.
     pub(super) fn typical_callers(&self, path: &str, named: &BTreeSet<&str>) -> Vec<Allow> {
         let mut workloads = named.clone();
         workloads.extend(self.unnamed_workload(named));
         self.callers(path, workloads.into_iter().filter_map(|name| self.policy.workloads.get(name)))
     }
 
-    /// The `workloads`, each kind of caller, and those whom the rule for `path` names.
+    /// The `workloads`, each kind of caller, and the certificates and subjects that the rule for `path` names.
     fn callers<'a>(&self, path: &str, workloads: impl Iterator<Item = &'a Workload>) -> Vec<Allow> {
         let workloads = workloads.map(|workload| workload_entry(&workload.name));
         // Workloads and `others:default` have the form of a subject, but are not the subjects of tokens.
-        let named = self.policy.access.find(path).into_iter().flat_map(|rule| &rule.allow).filter(|who| {
-            matches!(who, Allow::Certificate(_) | Allow::Subject(_))
-                && who.workload().is_none()
-                && **who != Allow::others_by_default()
+        let named = self.policy.access.find(path).into_iter().flat_map(|rule| &rule.allow).filter(|entry| {
+            matches!(entry, Allow::Certificate(_) | Allow::Subject(_))
+                && entry.workload().is_none()
+                && **entry != Allow::others_by_default()
         });
         workloads
             .chain(named.cloned())
@@ -109,46 +113,52 @@ impl Draft {
             .collect()
     }
 
-    /// Whether `caller` may call those of `methods` that have no narrower rule.
+    /// How `caller` is admitted to the `methods` that have no narrower rule; `None` if the caller is denied.
     pub fn admission(&self, methods: &Methods, caller: &Allow) -> Option<Admission<'_>> {
         let path = methods.path();
+        // A typical `node` is a worker. If a worker is denied, a coordinator may still be admitted.
         let is_coordinators_only = *caller == Allow::Node && !decide(&self.policy, caller, &path).allowed;
-        let typical = if is_coordinators_only {
+        let sample_caller = if is_coordinators_only {
             format!("spiffe://{OTHER_CLUSTER}/coordinator/*").parse().expect("a valid pattern")
         } else {
             caller.clone()
         };
-        let decision = decide(&self.policy, &typical, &path);
+        let decision = decide(&self.policy, &sample_caller, &path);
         let can_use_listener = match caller {
             Allow::Admin | Allow::Node | Allow::Certificate(_) => false,
             Allow::Anonymous | Allow::User(_) => true,
-            // A TCP connection has no place for a token.
+            // A TCP connection cannot carry a token.
             Allow::Authenticated | Allow::Token | Allow::Subject(_) => {
                 caller.workload().is_some() || methods.protocol != Some(Protocol::Tcp)
             }
         };
-        decision.allowed.then(|| Admission {
+        if !decision.allowed {
+            return None;
+        }
+        Some(Admission {
             caller: caller.clone(),
             rule: if decision.is_by_rule() { self.policy.access.find(&path) } else { None },
             is_audited: decision.audited,
             at_listener: can_use_listener
                 && (decision.without_defaults().allowed || methods.protocol == Some(Protocol::Grpc)),
             is_coordinators_only,
-            through_any_node: is_admitted_through_worker(&self.policy, &typical, &path),
+            through_any_node: is_admitted_through_worker(&self.policy, &sample_caller, &path),
             via: self.policy.access.find(&path).and_then(|rule| rule.via.as_deref()),
         })
     }
 
     /// [`Self::admission`] for all callers.
     pub fn admissions(&self, methods: &Methods) -> Vec<Admission<'_>> {
+        // If the sample of the unnamed workloads is denied, all of them are, and need not be tested one by one.
         if self.admission_of_unnamed_workloads(methods).is_none() {
             return self.typical_admissions(methods);
         }
         let callers = self.callers(&methods.path(), self.policy.workloads.values());
-        callers.iter().filter_map(|who| self.admission(methods, who)).collect()
+        callers.iter().filter_map(|caller| self.admission(methods, caller)).collect()
     }
 
-    /// Who is admitted to some of `methods`. It has each caller that a rule admits, and samples of those that a default does.
+    /// The callers that are admitted to some of `methods`: each caller that a rule admits, and samples of the callers that a
+    /// default admits.
     pub fn admissions_to_any_part(&self, methods: &Methods) -> Vec<Admission<'_>> {
         let parts = self.parts_of(methods);
         let mut admissions: Vec<_> = parts.iter().flat_map(|part| self.typical_admissions(part)).collect();
@@ -164,7 +174,7 @@ impl Draft {
     fn typical_admissions(&self, methods: &Methods) -> Vec<Admission<'_>> {
         let path = methods.path();
         let callers = self.typical_callers(&path, &named_workloads(&self.policy, &path));
-        callers.iter().filter_map(|who| self.admission(methods, who)).collect()
+        callers.iter().filter_map(|caller| self.admission(methods, caller)).collect()
     }
 
     fn admission_of_unnamed_workloads(&self, methods: &Methods) -> Option<Admission<'_>> {
@@ -175,7 +185,7 @@ impl Draft {
     /// Warnings of the wide rules that `policy allow` of 0.3.0 wrote for any of `methods`.
     pub fn wide_rules(&self, methods: &MethodGlob) -> Vec<String> {
         let rules = self.find_wide_rules(methods).into_iter();
-        rules.map(|(what, command)| format!("{what}; to narrow it: {command}")).collect()
+        rules.map(|(description, command)| format!("{description}; to narrow it: {command}")).collect()
     }
 
     /// [`Self::wide_rules`] as pairs: what the rule does, and the command that narrows it. A rule is wide if it lists `admin`,
@@ -193,12 +203,12 @@ impl Draft {
             }
             let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();
             warnings.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
-                let what = format!(
+                let description = format!(
                     "line {}: {glob} admits every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
                      wrote it",
                     rule.line, listed(&kinds)
                 );
-                (what, format!("p2pctl policy disallow {}{flags}", argument(glob)))
+                (description, format!("p2pctl policy disallow {}{flags}", argument(glob)))
             }));
         }
         warnings

@@ -1,22 +1,25 @@
-//! An index of the globs in the rules, so that a question about one service does not read all rules.
+//! An index of the globs in the rules, so that a lookup for one service does not read all rules.
 
 use p2p_types::scope::MethodGlob;
 use std::collections::BTreeMap;
 
-/// The globs of all rules, by the start of the paths that they match: `a.b.`, `a.b.C/` or `a.b.C/D`.
+/// The globs of all rules, by the prefix of the paths that they match: `a.b.`, `a.b.C/` or `a.b.C/D`.
 #[derive(Debug, Default)]
-pub(super) struct GlobIndex(BTreeMap<String, FirstUse>);
+pub(super) struct GlobIndex {
+    by_prefix: BTreeMap<String, FirstUse>,
+}
 
 /// Where a glob occurs first.
 #[derive(Debug)]
 struct FirstUse {
     glob: MethodGlob,
+    /// The index of the rule.
     rule: usize,
-    /// Its position among the globs of that rule.
+    /// The glob's position among the globs of that rule.
     position: usize,
 }
 
-fn start_of(glob: &MethodGlob) -> String {
+fn prefix_of(glob: &MethodGlob) -> String {
     glob.to_string().trim_end_matches('*').to_owned()
 }
 
@@ -26,38 +29,39 @@ impl GlobIndex {
         let mut index = BTreeMap::new();
         for (rule, globs) in rules.iter().enumerate() {
             for (position, glob) in globs.iter().enumerate() {
-                index.entry(start_of(glob)).or_insert_with(|| FirstUse {
+                index.entry(prefix_of(glob)).or_insert_with(|| FirstUse {
                     glob: glob.clone(),
                     rule,
                     position,
                 });
             }
         }
-        Self(index)
+        Self { by_prefix: index }
     }
 
     /// The index of the first rule that matches all of `methods`.
     pub(super) fn rule_of(&self, methods: &MethodGlob) -> Option<usize> {
-        let start = start_of(methods);
-        let wider = (0..=start.len()).filter_map(|length| self.0.get(start.get(..length)?));
-        wider.filter(|found| found.glob.covers(methods)).map(|found| found.rule).min()
+        let prefix = prefix_of(methods);
+        // The prefix of a wider glob is a prefix of this one.
+        let wider = (0..=prefix.len()).filter_map(|length| self.by_prefix.get(prefix.get(..length)?));
+        wider.filter(|first_use| first_use.glob.covers(methods)).map(|first_use| first_use.rule).min()
     }
 
     /// The globs within `methods` whose rules come before the rule of `methods`, in the order of the rules.
     pub(super) fn narrower(&self, methods: &MethodGlob) -> Vec<&MethodGlob> {
-        let start = start_of(methods);
+        let prefix = prefix_of(methods);
         let own_rule = self.rule_of(methods).unwrap_or(usize::MAX);
         let mut narrower = Vec::new();
-        for (other, found) in self.0.range(start.clone()..) {
-            if !other.starts_with(&start) {
+        for (other, first_use) in self.by_prefix.range(prefix.clone()..) {
+            if !other.starts_with(&prefix) {
                 break;
             }
-            if found.rule < own_rule && methods.covers(&found.glob) {
-                narrower.push(found);
+            if first_use.rule < own_rule && methods.covers(&first_use.glob) {
+                narrower.push(first_use);
             }
         }
-        narrower.sort_by_key(|found| (found.rule, found.position));
-        narrower.into_iter().map(|found| &found.glob).collect()
+        narrower.sort_by_key(|first_use| (first_use.rule, first_use.position));
+        narrower.into_iter().map(|first_use| &first_use.glob).collect()
     }
 }
 

@@ -10,16 +10,16 @@ use anyhow::{Result, ensure};
 use p2p_policy::{Allow, Policy, as_caller};
 use p2p_types::{advice::quoted, scope::MethodGlob};
 
-/// Whether a narrower rule reserves nothing: it only adds callers to the rule of its `service`, or it lists `others:default`,
-/// `authenticated` or `anonymous`.
-fn is_open(narrower: &[Allow], service: &[Allow]) -> bool {
-    let adds_callers = !service.is_empty()
-        && service.iter().all(|who| narrower.contains(who))
-        && narrower.iter().any(|who| !service.contains(who));
+/// Whether a narrower rule is not meant to restrict its methods: it only adds callers to the `service_callers`, or it lists
+/// `others:default`, `authenticated` or `anonymous`.
+fn is_unrestricted(narrower_callers: &[Allow], service_callers: &[Allow]) -> bool {
+    let adds_callers = !service_callers.is_empty()
+        && service_callers.iter().all(|caller| narrower_callers.contains(caller))
+        && narrower_callers.iter().any(|caller| !service_callers.contains(caller));
     adds_callers
         || [Allow::others_by_default(), Allow::Authenticated, Allow::Anonymous]
             .iter()
-            .any(|who| narrower.contains(who))
+            .any(|caller| narrower_callers.contains(caller))
 }
 
 /// Whether `glob` is what the command names: the glob of `methods`, or the only method of their TCP service.
@@ -37,12 +37,14 @@ impl Draft {
     pub fn allow(&mut self, methods: &Methods, caller: &Allow) -> Result<()> {
         let before = self.policy.clone();
         let named = &methods.glob;
-        let service = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
-        self.update_rules(named, |allow, decided| {
+        let service_callers = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
+        self.update_rules(named, |allow, decided_globs| {
             if allow.contains(caller) {
                 return;
             }
-            if decided.iter().any(|glob| is_named(glob, methods)) || is_open(allow, service) {
+            if decided_globs.iter().any(|glob| is_named(glob, methods))
+                || is_unrestricted(allow, service_callers)
+            {
                 allow.push(caller.clone());
             }
         })?;
@@ -54,7 +56,7 @@ impl Draft {
         self.verify(&before, methods, caller)
     }
 
-    /// Names each narrower rule that stays closed to `caller`, and each that the edit has opened without being asked to.
+    /// Names each narrower rule that stays closed to `caller`, and each narrower rule that the edit has opened as a side effect.
     fn warn_of_narrower_rules(&mut self, before: &Policy, methods: &Methods, caller: &Allow) {
         let flag = match caller.workload() {
             Some(workload) => format!("--workload {workload}"),
@@ -105,27 +107,27 @@ impl Draft {
         let cluster = "cluster".parse().expect("a valid id");
         let named = methods.glob.to_string().to_ascii_lowercase();
         let service = named.split(['/', '*']).next().unwrap_or_default();
-        let similar = self.methods.iter().flatten().map(ToString::to_string);
-        let similar = similar.filter(|path| path.to_ascii_lowercase().starts_with(service));
-        for path in similar.chain([methods.path()]) {
+        let similar_paths = self.methods.iter().flatten().map(ToString::to_string);
+        let similar_paths = similar_paths.filter(|path| path.to_ascii_lowercase().starts_with(service));
+        for path in similar_paths.chain([methods.path()]) {
             let mut workloads = named_workloads(before, &path);
             workloads.extend(named_workloads(&self.policy, &path));
             workloads.extend(caller.workload());
-            for who in self.typical_callers(&path, &workloads) {
-                let was_admitted = decide(before, &who, &path).allowed;
-                let is_admitted = decide(&self.policy, &who, &path).allowed;
-                let is_right = if who == *caller {
+            for tested_caller in self.typical_callers(&path, &workloads) {
+                let was_admitted = decide(before, &tested_caller, &path).allowed;
+                let is_admitted = decide(&self.policy, &tested_caller, &path).allowed;
+                let is_correct = if tested_caller == *caller {
                     let must_be_admitted = was_admitted || path == methods.path();
                     is_admitted || !must_be_admitted
-                } else if as_caller(&who, &cluster, |candidate| candidate.is(caller)) {
+                } else if as_caller(&tested_caller, &cluster, |candidate| candidate.is(caller)) {
                     // An entry such as `token` stands for many callers, who may gain but not lose.
                     is_admitted || !was_admitted
                 } else {
                     is_admitted == was_admitted
                 };
                 ensure!(
-                    is_right,
-                    "the edit would decide wrongly for {who} at {path}; do rules spell it in another letter case?"
+                    is_correct,
+                    "the edit would decide wrongly for {tested_caller} at {path}; do rules spell it in another letter case?"
                 );
             }
         }

@@ -8,18 +8,19 @@ use serde_yaml::{Mapping, Value};
 use std::collections::BTreeSet;
 
 impl Draft {
-    /// Opens `listener` on the nodes of `workload`. An entry that is like it gains the nodes.
+    /// Opens `listener` on the nodes of `workload`. If the policy has the same listener for other nodes, that entry gains the
+    /// nodes.
     pub fn listen(&mut self, workload: &NodeId, listener: PolicyListener) -> Result<()> {
         let workload =
             self.policy.workloads.get(workload.as_str()).context("the workload is not declared")?;
-        let wanted = PolicyListener { nodes: workload.nodes.clone(), ..listener };
-        let known = &self.policy.listeners;
-        let is_in_the_way = |listener: &&PolicyListener| {
-            listener.listen == wanted.listen
-                && !listener.is_like(&wanted)
-                && listener.opens_on_any(&wanted.nodes)
+        let desired = PolicyListener { nodes: workload.nodes.clone(), ..listener };
+        let existing = &self.policy.listeners;
+        let is_conflicting = |listener: &&PolicyListener| {
+            listener.listen == desired.listen
+                && !listener.is_like(&desired)
+                && listener.opens_on_any(&desired.nodes)
         };
-        if let Some(other) = known.iter().find(is_in_the_way) {
+        if let Some(other) = existing.iter().find(is_conflicting) {
             bail!(
                 "on {}, the policy already has the listener {} ({}); choose another port",
                 listed(&other.nodes),
@@ -27,47 +28,47 @@ impl Draft {
                 other.protocol.as_str()
             );
         }
-        let missing = uncovered(&wanted.nodes, &self.policy.nodes_with(&wanted));
+        let missing = uncovered(&desired.nodes, &self.policy.nodes_with(&desired));
         if missing.is_empty() {
             return Ok(());
         }
 
         let mut entries = self.get("listeners")?.as_sequence().cloned().unwrap_or_default();
-        match known.iter().position(|other| other.is_like(&wanted)) {
-            Some(index) => entries[index]["nodes"] = strings(known[index].nodes.iter().chain(missing)),
-            None => entries.push(new_entry(&wanted)),
+        match existing.iter().position(|other| other.is_like(&desired)) {
+            Some(index) => entries[index]["nodes"] = strings(existing[index].nodes.iter().chain(missing)),
+            None => entries.push(new_entry(&desired)),
         }
         self.set("listeners", entries.into())
     }
 
-    /// Removes the entries for which `is_meant` holds.
-    pub fn unlisten(&mut self, is_meant: impl Fn(&PolicyListener) -> bool) -> Result<()> {
+    /// Removes the entries for which `should_remove` holds.
+    pub fn unlisten(&mut self, should_remove: impl Fn(&PolicyListener) -> bool) -> Result<()> {
         let entries = self.get("listeners")?.as_sequence().cloned().unwrap_or_default();
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         for (entry, listener) in entries.iter().zip(&self.policy.listeners) {
-            if !is_meant(listener) {
-                kept.push(entry.clone());
+            if !should_remove(listener) {
+                retained.push(entry.clone());
             }
         }
-        if kept.len() == entries.len() {
+        if retained.len() == entries.len() {
             return Ok(());
         }
-        self.set("listeners", kept.into())
+        self.set("listeners", retained.into())
     }
 
-    /// Names each listener that the `earlier` nodes of `workload` have for one of its services, and that its new nodes lack.
-    pub fn warn_of_missing_listeners(&mut self, workload: &NodeId, earlier: &[NameGlob]) {
-        let Some(declared) = self.policy.workloads.get(workload.as_str()) else { return };
-        let added: Vec<_> = uncovered(&declared.nodes, earlier).into_iter().cloned().collect();
+    /// Names each listener that the `previous_nodes` of `workload` have for one of its services, and that its new nodes lack.
+    pub fn warn_of_missing_listeners(&mut self, workload: &NodeId, previous_nodes: &[NameGlob]) {
+        let Some(declaration) = self.policy.workloads.get(workload.as_str()) else { return };
+        let added: Vec<_> = uncovered(&declaration.nodes, previous_nodes).into_iter().cloned().collect();
         let mut warnings = BTreeSet::new();
         for listener in &self.policy.listeners {
-            if !listener.opens_on_any(earlier) || !self.may_use(workload, listener) {
+            if !listener.opens_on_any(previous_nodes) || !self.may_use(workload, listener) {
                 continue;
             }
             let Some(nodes) = NameGlob::remainder(&added, &self.policy.nodes_with(listener)) else {
                 continue;
             };
-            let how = match &listener.service {
+            let remedy = match &listener.service {
                 Some(_) if self.is_granted_whole(workload, &listener.target()) => format!(
                     "p2pctl policy allow {} --workload {workload} {}",
                     quoted(&listener.target()),
@@ -79,7 +80,7 @@ impl Draft {
                 }
             };
             warnings.insert(format!(
-                "the listener {} is missing on {nodes}; to open it: {how}",
+                "the listener {} is missing on {nodes}; to open it: {remedy}",
                 listener.described()
             ));
         }
@@ -91,18 +92,18 @@ impl Draft {
         if listener.service.is_none() {
             return true;
         }
-        let Ok(all) = format!("{}/*", listener.target()).parse::<MethodGlob>() else { return false };
-        self.granted(workload).iter().any(|glob| glob.covers(&all) || all.covers(glob))
+        let Ok(all_methods) = format!("{}/*", listener.target()).parse::<MethodGlob>() else { return false };
+        self.granted(workload).iter().any(|glob| glob.covers(&all_methods) || all_methods.covers(glob))
     }
 
     /// Whether a rule admits `workload` to all methods of `service`.
     fn is_granted_whole(&self, workload: &NodeId, service: &str) -> bool {
-        let Ok(all) = format!("{service}/*").parse() else { return false };
-        self.granted(workload).iter().any(|glob| glob.covers(&all))
+        let Ok(all_methods) = format!("{service}/*").parse() else { return false };
+        self.granted(workload).iter().any(|glob| glob.covers(&all_methods))
     }
 }
 
-/// The value of `listen` in the entry of `listener`; `None` if its name says it all.
+/// The value of `listen` in the entry of `listener`; `None` if the listener's name implies both the address and the port.
 fn listen_value(listener: &PolicyListener) -> Option<Value> {
     let port = listener.listen.port();
     let has_address_of_name =

@@ -55,16 +55,16 @@ impl Draft {
             index: GlobIndex::default(),
             warnings: Vec::new(),
         };
-        draft.read()?;
+        draft.reparse()?;
         Ok(draft)
     }
 
-    /// What it says now.
+    /// The policy with all edits so far.
     pub fn policy(&self) -> &Policy {
         &self.policy
     }
 
-    /// Whether an edit has changed it.
+    /// Whether an edit has changed the text.
     pub fn is_changed(&self) -> bool {
         self.text != self.original
     }
@@ -82,21 +82,21 @@ impl Draft {
     }
 
     fn remove_default(&mut self) -> Result<()> {
-        // A policy that says nothing would be refused as empty.
+        // A policy without any key would be refused as empty, so the default `mode` is written out.
         let values = mapping(&self.text)?.into_values().filter(|value| !value.is_null());
         if values.count() == 1 {
             self.set("mode", "enforce".into())?;
         }
         self.text = without(&self.text, "default").map_err(|error| anyhow!("`default` {error}"))?;
-        self.read()
+        self.reparse()
     }
 
     /// Removes `callers` from the rules for `methods`. No rule is deleted, since the next one would then decide.
     pub fn disallow(&mut self, methods: &MethodGlob, callers: &[Allow]) -> Result<()> {
-        self.update_rules(methods, |allow, _| allow.retain(|who| !callers.contains(who)))
+        self.update_rules(methods, |allow, _| allow.retain(|caller| !callers.contains(caller)))
     }
 
-    /// The edited text. It fails if a test of the policy does.
+    /// The edited text. Fails if one of the policy's own tests fails.
     pub fn finish(&self) -> Result<String> {
         if !self.is_changed() {
             return Ok(self.text.clone());
@@ -108,7 +108,7 @@ impl Draft {
     }
 
     /// Derives `policy`, `methods` and `index` from the current text.
-    fn read(&mut self) -> Result<()> {
+    fn reparse(&mut self) -> Result<()> {
         self.policy = parse(&self.text)?.policy;
         self.methods = self.rules()?.iter().map(methods_of).collect();
         self.index = GlobIndex::new(&self.methods);
@@ -126,7 +126,7 @@ impl Draft {
     /// Writes `value` at the top-level `key` of the text, and parses the result.
     fn set(&mut self, key: &str, value: Value) -> Result<()> {
         self.text = rewrite(&self.text, key, value).map_err(|error| anyhow!("`{key}` {error}"))?;
-        self.read().context("the edited policy would be refused")
+        self.reparse().context("the edited policy would be refused")
     }
 }
 

@@ -14,7 +14,7 @@ impl Draft {
     }
 
     /// Lets `nodes` provide `service`, which may be a package or `*`, beside the nodes that its entry lists. Nothing changes for
-    /// other services: if the entry also decides some, `service` gets one of its own before it.
+    /// other services: if the entry also covers other services, `service` gets a separate entry before that entry.
     pub fn provide(&mut self, service: &str, nodes: &[NameGlob]) -> Result<()> {
         let mut entries = self.get("providers")?.as_sequence().cloned().unwrap_or_default();
         let Some(entry) = self.policy.providers_of(service) else {
@@ -23,27 +23,27 @@ impl Draft {
         };
         let index =
             self.policy.providers.entries().iter().take_while(|other| !std::ptr::eq(*other, entry)).count();
-        let mut others = entries[index]["services"].as_sequence().cloned().unwrap_or_default();
-        others.retain(|name| name.as_str() != Some(service));
+        let mut other_services = entries[index]["services"].as_sequence().cloned().unwrap_or_default();
+        other_services.retain(|name| name.as_str() != Some(service));
 
-        let mut listed = entry.nodes.clone();
-        // Whoever names providers does not mean to keep a wider entry's "any node".
-        if !others.is_empty() {
-            listed.retain(|glob| glob.to_string() != "*");
+        let mut allowed_nodes = entry.nodes.clone();
+        // A user who names providers does not want the new entry to inherit `*` from a wider entry.
+        if !other_services.is_empty() {
+            allowed_nodes.retain(|glob| glob.to_string() != "*");
         }
-        let missing: Vec<NameGlob> = uncovered(nodes, &listed).into_iter().cloned().collect();
-        listed.extend(missing);
-        if listed == entry.nodes {
+        let missing: Vec<NameGlob> = uncovered(nodes, &allowed_nodes).into_iter().cloned().collect();
+        allowed_nodes.extend(missing);
+        if allowed_nodes == entry.nodes {
             return Ok(());
         }
-        if others.is_empty() {
-            entries[index]["nodes"] = strings(listed);
+        if other_services.is_empty() {
+            entries[index]["nodes"] = strings(allowed_nodes);
             return self.set("providers", entries.into());
         }
         // Two steps, so that comments stay with their entries.
-        entries[index]["services"] = others.into();
+        entries[index]["services"] = other_services.into();
         self.set("providers", entries.clone().into())?;
-        entries.insert(index, new_entry(service, &listed));
+        entries.insert(index, new_entry(service, &allowed_nodes));
         self.set("providers", entries.into())
     }
 }

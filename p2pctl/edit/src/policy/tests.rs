@@ -110,9 +110,9 @@ proptest! {
         for who in CALLERS.into_iter().chain(["workload:new"]) {
             for path in PATHS {
                 let is_kept = edited.warnings.iter().any(|warning| warning.starts_with(&format!("{path} keeps")));
-                let is_asked = who == format!("workload:{name}") && grant.1.glob.matches(path) && !is_kept;
+                let is_requested = who == format!("workload:{name}") && grant.1.glob.matches(path) && !is_kept;
                 for needs_rule in [false, true] {
-                    let expected = if is_asked { [true; 2] } else { decisions(&before, who, path, needs_rule) };
+                    let expected = if is_requested { [true; 2] } else { decisions(&before, who, path, needs_rule) };
                     prop_assert_eq!(decisions(&after, who, path, needs_rule), expected, "{} {}", who, path);
                 }
             }
@@ -243,7 +243,7 @@ fn a_narrower_rule_gains_the_workload_only_if_it_reserves_nothing() {
 }
 
 #[test]
-fn a_new_workload_is_told_what_else_it_may_do() {
+fn a_new_workload_gets_a_warning_of_its_other_rights() {
     let open = grant("a.B/*", "shop", "root", "*").add_to("default: allow\n").unwrap().warnings.join("\n");
     assert!(open.contains("shop can also call every service without a rule, because the default is allow"));
     assert!(open.contains("on every node, root now calls"), "{open}");
@@ -374,7 +374,7 @@ fn a_listener_is_declared_once_for_all_nodes_that_need_it() {
 }
 
 #[test]
-fn new_nodes_of_a_workload_are_told_which_listeners_they_lack() {
+fn new_nodes_of_a_workload_get_a_warning_of_missing_listeners() {
     let mut draft = Draft::new(SHOP).unwrap();
     listen(&mut draft, "shop", "15432", "db", "tcp").unwrap();
     listen(&mut draft, "shop", "18080", "api", "http").unwrap();

@@ -7,36 +7,36 @@ use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, Workload};
 use p2p_types::{NodeId, scope::MethodGlob};
 use serde_yaml::Value;
 
-/// What a command says about a workload. What it omits stays.
+/// The settings that a command gives for a workload. An omitted setting keeps its current value.
 #[derive(Clone, Debug)]
 pub struct Declaration {
-    /// Its name.
+    /// The workload's name.
     pub name: NodeId,
-    /// The name or id of its user.
+    /// The name or id of the workload's Unix user.
     pub user: Option<String>,
-    /// Its nodes.
+    /// The nodes on which the workload runs.
     pub nodes: Vec<NameGlob>,
-    /// Whether the earlier user and nodes may lose its rights.
+    /// Whether the previous user and nodes may lose the workload's rights.
     pub replace: bool,
 }
 
 impl Draft {
-    /// Declares a workload that is about to be granted `methods`, or updates it.
-    /// `interface` is that of its containers, if the command names one.
+    /// Declares a workload that is about to be granted `methods`, or updates its declaration. `interface` is the bridge of the
+    /// workload's containers, if the command names one.
     pub fn declare(
         &mut self,
-        given: &Declaration,
+        declaration: &Declaration,
         interface: Option<&InterfaceGlob>,
         methods: &MethodGlob,
     ) -> Result<()> {
-        let name = &given.name;
-        let known = self.policy.workloads.get(name.as_str()).cloned();
-        let workload = match &known {
-            Some(known) => self.updated(known, given, interface)?,
+        let name = &declaration.name;
+        let existing = self.policy.workloads.get(name.as_str()).cloned();
+        let workload = match &existing {
+            Some(existing) => self.updated(existing, declaration, interface)?,
             None => Workload {
                 name: name.clone(),
-                nodes: given.nodes.clone(),
-                user: given.user.clone().unwrap_or_default(),
+                nodes: declaration.nodes.clone(),
+                user: declaration.user.clone().unwrap_or_default(),
                 interface: interface.cloned(),
             },
         };
@@ -44,22 +44,22 @@ impl Draft {
             !workload.nodes.is_empty(),
             "workload {name} is new; give its --nodes, and --user or --interface"
         );
-        if !given.nodes.is_empty() {
-            for node in uncovered(&workload.nodes, &given.nodes) {
+        if !declaration.nodes.is_empty() {
+            for node in uncovered(&workload.nodes, &declaration.nodes) {
                 self.warnings
                     .push(format!("this also applies to workload {name} on {node}; --replace removes that, with all its other access there"));
             }
         }
-        if let Some(known) = &known
-            && known.user == workload.user
-            && known.interface == workload.interface
-            && known.nodes == workload.nodes
+        if let Some(existing) = &existing
+            && existing.user == workload.user
+            && existing.interface == workload.interface
+            && existing.nodes == workload.nodes
         {
             return Ok(());
         }
         self.check_distinct(&workload)?;
-        if let Some(known) = &known {
-            self.warn_of_lost_rights(known, &workload);
+        if let Some(existing) = &existing {
+            self.warn_of_lost_rights(existing, &workload);
         }
         self.warn_of_new_callers(&workload, methods);
         let mut workloads = self.get("workloads")?;
@@ -72,15 +72,18 @@ impl Draft {
         if let Some(interface) = interface {
             entry["interface"] = interface.to_string().into();
         }
-        if known.map(|known| known.user).unwrap_or_default() != workload.user {
+        let previous_user = existing.map(|existing| existing.user).unwrap_or_default();
+        if previous_user != workload.user {
             entry["user"] = Value::from(workload.user);
         }
         self.set("workloads", workloads)
     }
 
-    /// On each node, a user or a bridge belongs to one workload at most.
+    /// Fails if another workload has the same user or bridge. On each node, a user or a bridge belongs to one workload at most.
     fn check_distinct(&self, workload: &Workload) -> Result<()> {
-        if let Some(other) = self.neighbours(workload).find(|other| other.user == workload.user) {
+        if let Some(other) =
+            self.other_users_on_same_nodes(workload).find(|other| other.user == workload.user)
+        {
             bail!(
                 "user {} on {} is already a workload; use --workload {}",
                 other.user,
@@ -104,13 +107,13 @@ impl Draft {
     pub fn possible_namesakes(&self, name: &NodeId) -> Vec<&NodeId> {
         let Some(workload) = self.policy.workloads.get(name.as_str()) else { return Vec::new() };
         let others = self
-            .neighbours(workload)
+            .other_users_on_same_nodes(workload)
             .filter(|other| other.user_name().is_some() != workload.user_name().is_some());
         others.map(|other| &other.name).collect()
     }
 
     /// The other workloads that share a node with `workload`, if both have a user.
-    fn neighbours<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Workload> {
+    fn other_users_on_same_nodes<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Workload> {
         self.policy.workloads.values().filter(|other| {
             other.name != workload.name
                 && !other.user.is_empty()
@@ -119,39 +122,44 @@ impl Draft {
         })
     }
 
-    /// The `known` workload with what the command gives. Once it has rights, it loses no user, interface or node without
-    /// `--replace`.
+    /// The `existing` workload with the settings of the command. A workload that has rights loses no user, interface or node
+    /// without `--replace`.
     fn updated(
         &self,
-        known: &Workload,
-        given: &Declaration,
+        existing: &Workload,
+        declaration: &Declaration,
         interface: Option<&InterfaceGlob>,
     ) -> Result<Workload> {
-        let has_rights = self.policy.default == DefaultAccess::Allow || !self.granted(&known.name).is_empty();
-        let replaces = given.replace || !has_rights;
-        let user = given.user.clone().unwrap_or_else(|| known.user.clone());
+        let has_rights =
+            self.policy.default == DefaultAccess::Allow || !self.granted(&existing.name).is_empty();
+        let replaces = declaration.replace || !has_rights;
+        let user = declaration.user.clone().unwrap_or_else(|| existing.user.clone());
         ensure!(
-            replaces || user == known.user,
+            replaces || user == existing.user,
             "workload {} is declared with {}; add --replace to correct that, or choose another --workload",
-            known.name,
-            if known.user.is_empty() { "no user".to_owned() } else { format!("the user {}", known.user) }
+            existing.name,
+            if existing.user.is_empty() {
+                "no user".to_owned()
+            } else {
+                format!("the user {}", existing.user)
+            }
         );
-        let interface = interface.or(known.interface.as_ref()).cloned();
+        let interface = interface.or(existing.interface.as_ref()).cloned();
         if !replaces
-            && interface != known.interface
-            && let Some(earlier) = &known.interface
+            && interface != existing.interface
+            && let Some(previous) = &existing.interface
         {
             bail!(
-                "workload {} is declared with the interface {earlier}; add --replace to correct that, or choose another --workload",
-                known.name
+                "workload {} is declared with the interface {previous}; add --replace to correct that, or choose another --workload",
+                existing.name
             );
         }
-        let nodes = if replaces && !given.nodes.is_empty() {
-            given.nodes.clone()
+        let nodes = if replaces && !declaration.nodes.is_empty() {
+            declaration.nodes.clone()
         } else {
-            known.nodes.iter().chain(uncovered(&given.nodes, &known.nodes)).cloned().collect()
+            existing.nodes.iter().chain(uncovered(&declaration.nodes, &existing.nodes)).cloned().collect()
         };
-        Ok(Workload { name: known.name.clone(), nodes, user, interface })
+        Ok(Workload { name: existing.name.clone(), nodes, user, interface })
     }
 
     /// The methods whose rules admit the workload `name`, but not everybody.
@@ -164,30 +172,30 @@ impl Draft {
             .collect()
     }
 
-    /// Warns of the nodes, the user and the interface that the `known` workload has and `next` lacks, with the services that
-    /// they lose.
-    fn warn_of_lost_rights(&mut self, known: &Workload, next: &Workload) {
-        let mut services: Vec<String> = self.granted(&known.name).into_iter().map(argument).collect();
+    /// Warns of the nodes, the user and the interface that the `existing` workload has and `updated` lacks, with the services
+    /// that they lose.
+    fn warn_of_lost_rights(&mut self, existing: &Workload, updated: &Workload) {
+        let mut services: Vec<String> = self.granted(&existing.name).into_iter().map(argument).collect();
         if self.policy.default == DefaultAccess::Allow {
             services.push("every service without a rule".to_owned());
         }
         if services.is_empty() {
             return;
         }
-        let mut losers = Vec::new();
-        if let Some(nodes) = NameGlob::remainder(&known.nodes, &next.nodes) {
-            losers.push(format!("on {nodes}, workload {}", known.name));
+        let mut affected_callers = Vec::new();
+        if let Some(nodes) = NameGlob::remainder(&existing.nodes, &updated.nodes) {
+            affected_callers.push(format!("on {nodes}, workload {}", existing.name));
         }
-        if known.user != next.user && !known.user.is_empty() {
-            losers.push(format!("on {}, the user {}", listed(&known.nodes), known.user));
+        if existing.user != updated.user && !existing.user.is_empty() {
+            affected_callers.push(format!("on {}, the user {}", listed(&existing.nodes), existing.user));
         }
-        if let Some(interface) = &known.interface
-            && known.interface != next.interface
+        if let Some(interface) = &existing.interface
+            && existing.interface != updated.interface
         {
-            losers.push(format!("on {}, the interface {interface}", listed(&known.nodes)));
+            affected_callers.push(format!("on {}, the interface {interface}", listed(&existing.nodes)));
         }
-        for loser in losers {
-            self.warnings.push(format!("{loser} loses access to {}", listed(&services)));
+        for callers in affected_callers {
+            self.warnings.push(format!("{callers} loses access to {}", listed(&services)));
         }
     }
 
@@ -222,7 +230,7 @@ impl Draft {
     }
 }
 
-/// The `globs` that no glob of `by` covers.
-pub(super) fn uncovered<'a>(globs: &'a [NameGlob], by: &[NameGlob]) -> Vec<&'a NameGlob> {
-    globs.iter().filter(|glob| !by.iter().any(|wider| wider.covers(glob))).collect()
+/// The `globs` that no glob of `covering` covers.
+pub(super) fn uncovered<'a>(globs: &'a [NameGlob], covering: &[NameGlob]) -> Vec<&'a NameGlob> {
+    globs.iter().filter(|glob| !covering.iter().any(|wider| wider.covers(glob))).collect()
 }

@@ -1,7 +1,7 @@
-//! The check that an edit loses only the comments of what it removes.
+//! The check that an edit loses only the comments of the parts that it removes.
 
 use super::{
-    layout::{BOM, Entry, Layout},
+    layout::{BOM, EntryLayout, Layout},
     parts::{Part, above_comments, parts},
     splice::line_start,
 };
@@ -10,21 +10,21 @@ use serde_yaml::Value;
 use std::ops::Range;
 
 struct Comment {
-    /// Its byte position in the document.
-    at: usize,
+    /// The comment's byte position in the document.
+    offset: usize,
     text: String,
 }
 
-/// The position in `before` of a comment that `after` lacks, outside of the `removed` ranges.
-pub(super) fn first_lost(before: &str, removed: &[Range<usize>], after: &str) -> Option<usize> {
-    // Each search goes on where the last one ended, so the comments must keep their order, too.
+/// The position in `before` of a comment that `after` lacks, outside of the `removed_ranges`.
+pub(super) fn first_lost(before: &str, removed_ranges: &[Range<usize>], after: &str) -> Option<usize> {
+    // Each search continues where the last one ended, so the comments must keep their order, too.
     let mut remaining = comments(after).into_iter();
     for comment in comments(before) {
-        if removed.iter().any(|range| range.contains(&comment.at)) {
+        if removed_ranges.iter().any(|range| range.contains(&comment.offset)) {
             continue;
         }
-        if !remaining.any(|kept| kept.text == comment.text) {
-            return Some(comment.at);
+        if !remaining.any(|candidate| candidate.text == comment.text) {
+            return Some(comment.offset);
         }
     }
     None
@@ -33,21 +33,22 @@ pub(super) fn first_lost(before: &str, removed: &[Range<usize>], after: &str) ->
 /// The comments of a document, in order.
 fn comments(text: &str) -> Vec<Comment> {
     let yaml = text.trim_start_matches(BOM);
-    let skipped = text.len() - yaml.len();
-    let mut found = Vec::new();
+    let bom_len = text.len() - yaml.len();
+    let mut comments = Vec::new();
     for (event, span) in Parser::new_from_str(yaml).map_while(Result::ok) {
         if let Event::Comment { value: comment, .. } = event
             && let Some(bytes) = span.byte_range()
         {
-            found.push(Comment { at: skipped + bytes.start, text: comment.trim_end().to_owned() });
+            comments.push(Comment { offset: bom_len + bytes.start, text: comment.trim_end().to_owned() });
         }
     }
-    found.sort_by_key(|comment| comment.at);
-    found
+    comments.sort_by_key(|comment| comment.offset);
+    comments
 }
 
-/// The ranges of what goes when the value of `entry` changes from `old` to `new`, with the comments above and behind it.
-pub(super) fn removed(text: &str, entry: &Entry, old: &Value, new: &Value) -> Vec<Range<usize>> {
+/// The ranges that are removed when the value of `entry` changes from `old` to `new`, including the comments above and behind
+/// each removed part.
+pub(super) fn removed_ranges(text: &str, entry: &EntryLayout, old: &Value, new: &Value) -> Vec<Range<usize>> {
     if let Some(old_parts) = parts(old)
         && let Some(new_parts) = parts(new)
         && !new_parts.is_empty()
@@ -60,9 +61,9 @@ pub(super) fn removed(text: &str, entry: &Entry, old: &Value, new: &Value) -> Ve
     vec![whole_value(text, entry, old)]
 }
 
-/// The range of a value that is replaced as a whole. The key stays, and so does the comment on its line, unless that follows a
-/// part.
-fn whole_value(text: &str, entry: &Entry, old: &Value) -> Range<usize> {
+/// The range of a value that is replaced as a whole. The key stays, and so does the comment on its line, unless the comment
+/// follows a part of the value.
+fn whole_value(text: &str, entry: &EntryLayout, old: &Value) -> Range<usize> {
     let mut start = end_of_line(text, entry.key_span.start);
     if parts(old).is_some()
         && let Ok(layout) = Layout::of_value(text, entry)
@@ -73,8 +74,8 @@ fn whole_value(text: &str, entry: &Entry, old: &Value) -> Range<usize> {
     start..entry.value.end
 }
 
-/// The ranges of the `old` parts that have no successor, and of what goes within the others.
-fn removed_parts(text: &str, entry: &Entry, old: &[Part<'_>], new: &[Part<'_>]) -> Vec<Range<usize>> {
+/// The ranges of the `old` parts that have no successor, and the ranges that are removed within the other parts.
+fn removed_parts(text: &str, entry: &EntryLayout, old: &[Part<'_>], new: &[Part<'_>]) -> Vec<Range<usize>> {
     // Without the position of each part, every comment must stay.
     let Ok(layout) = Layout::of_value(text, entry) else { return Vec::new() };
     if layout.entries.len() != old.len() {
@@ -83,7 +84,7 @@ fn removed_parts(text: &str, entry: &Entry, old: &[Part<'_>], new: &[Part<'_>]) 
     let mut ranges = Vec::new();
     for (index, entry) in layout.entries.iter().enumerate() {
         match successor(old, index, new) {
-            Some(successor) => ranges.extend(removed(text, entry, old[index].value, successor.value)),
+            Some(successor) => ranges.extend(removed_ranges(text, entry, old[index].value, successor.value)),
             None => {
                 let start = above_comments(text, line_start(text, entry.key_span.start));
                 ranges.push(start..end_of_line(text, entry.value.end));
@@ -93,7 +94,7 @@ fn removed_parts(text: &str, entry: &Entry, old: &[Part<'_>], new: &[Part<'_>]) 
     ranges
 }
 
-/// The new part that the old one at `index` becomes: the same part, wherever it is. Otherwise a mapping in a list counts as
+/// The new part that the old part at `index` becomes: the same part, wherever it is. Otherwise a mapping in a list is treated as
 /// changed in place if the list keeps its length and has a new item there.
 fn successor<'a>(old: &[Part<'_>], index: usize, new: &[Part<'a>]) -> Option<Part<'a>> {
     let part = old[index];
@@ -104,15 +105,15 @@ fn successor<'a>(old: &[Part<'_>], index: usize, new: &[Part<'a>]) -> Option<Par
     if !is_mapping_in_list || old.len() != new.len() {
         return None;
     }
-    let in_its_place = new[index];
-    if old.iter().any(|candidate| candidate.is_same_as(in_its_place)) {
+    let at_same_index = new[index];
+    if old.iter().any(|candidate| candidate.is_same_as(at_same_index)) {
         return None;
     }
-    Some(in_its_place)
+    Some(at_same_index)
 }
 
-/// The position before the line break that follows `at`.
-fn end_of_line(text: &str, at: usize) -> usize {
-    let rest_of_line = text[at..].lines().next().unwrap_or_default();
-    at + rest_of_line.len()
+/// The position before the line break that follows `offset`.
+fn end_of_line(text: &str, offset: usize) -> usize {
+    let rest_of_line = text[offset..].lines().next().unwrap_or_default();
+    offset + rest_of_line.len()
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `layout` | the position of each entry in the text |
 //! | `splice` `parts` | changes to an entry; changes within a list or mapping that keep its comments |
-//! | `comments` | the check that none is lost |
+//! | `comments` | the check that no comment is lost |
 //! | `rewrite` | changes to a document with aliases, which lose no comment |
 //! | [`render`] | values as YAML text |
 
@@ -23,7 +23,7 @@ mod tests;
 pub(crate) use rewrite::{mapping, rewrite, without};
 pub(crate) use splice::Splice;
 
-use layout::{Layout, NotEdited};
+use layout::{Layout, UnsupportedSyntax};
 use p2p_config::raw;
 use render::Quotes;
 use serde_yaml::Value;
@@ -55,8 +55,8 @@ pub enum EditError {
     },
 }
 
-impl From<NotEdited> for EditError {
-    fn from(NotEdited: NotEdited) -> Self {
+impl From<UnsupportedSyntax> for EditError {
+    fn from(UnsupportedSyntax: UnsupportedSyntax) -> Self {
         Self::Form
     }
 }
@@ -64,55 +64,58 @@ impl From<NotEdited> for EditError {
 /// The edit that sets `key` to `value`, or removes it for `None`. Returns `None` if nothing would change.
 pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splice>, EditError> {
     let before = entries(text)?;
-    let mut given = before.iter().filter(|(name, _)| name == key);
-    let current = given.next().map(|(_, current)| current);
-    if given.next().is_some() {
+    let mut occurrences = before.iter().filter(|(name, _)| name == key);
+    let current = occurrences.next().map(|(_, current)| current);
+    if occurrences.next().is_some() {
         return Err(EditError::Repeated);
     }
     if current == value {
         return Ok(None);
     }
     let layout = Layout::of(text)?;
-    let found = layout.entry(key);
-    if let Some((_, entry)) = found
-        && let Some(alias) = layout.needed_by(entry)
+    let existing = layout.entry(key);
+    if let Some((_, entry)) = existing
+        && let Some(alias) = layout.outside_alias_of(entry)
     {
         return Err(EditError::Anchored { line: line_number(text, alias) });
     }
 
     // The possible edits, the best one first.
-    let mut ways = Vec::new();
-    // The ranges whose comments may go. Only a change of a value is checked for lost comments.
+    let mut candidates = Vec::new();
+    // The ranges whose comments may be removed. Only a change of a value is checked for lost comments.
     let mut removed = None;
-    match (found, value) {
+    match (existing, value) {
         (Some((_, entry)), Some(new)) => {
             if let Some(old) = current {
                 let masked = layout.mask_aliases(text);
-                removed = Some(comments::removed(&masked, entry, old, new));
+                removed = Some(comments::removed_ranges(&masked, entry, old, new));
                 if let Some(by_parts) = parts::splices(&masked, entry, old, new) {
-                    ways.extend(parts::joined(text, by_parts));
+                    candidates.extend(parts::joined(text, by_parts));
                 }
             }
-            ways.push(replace(text, layout.root, entry, new));
+            candidates.push(replace(text, layout.root, entry, new));
         }
-        (Some((index, entry)), None) => ways.extend(remove(text, &layout, index, entry)),
-        (None, Some(new)) => ways.extend(insert(text, &layout, key, new)),
+        (Some((index, entry)), None) => candidates.extend(remove(text, &layout, index, entry)),
+        (None, Some(new)) => candidates.extend(insert(text, &layout, key, new)),
         (None, None) => return Err(EditError::Form),
     }
 
     let intended = intended(before, key, value);
-    let way = ways.into_iter().find(|way| has_entries(&way.apply(text), &intended)).ok_or(EditError::Form)?;
+    let splice = candidates
+        .into_iter()
+        .find(|splice| has_entries(&splice.apply(text), &intended))
+        .ok_or(EditError::Form)?;
     if let Some(removed) = removed
-        && let Some(lost) = comments::first_lost(text, &removed, &way.apply(text))
+        && let Some(lost) = comments::first_lost(text, &removed, &splice.apply(text))
     {
         return Err(EditError::LosesComment { line: line_number(text, lost) });
     }
-    Ok(Some(way))
+    Ok(Some(splice))
 }
 
-/// The line of the byte `at`, starting at 1.
-fn line_number(text: &str, at: usize) -> usize {
-    text[..at].matches('\n').count() + 1
+/// The line of the byte at `offset`, starting at 1.
+fn line_number(text: &str, offset: usize) -> usize {
+    text[..offset].matches('\n').count() + 1
 }
 
 /// Whether the node reads exactly the `intended` entries from `text`, in any order.
@@ -138,7 +141,7 @@ fn sorted(mut entries: Entries) -> Entries {
     entries
 }
 
-/// Moves the only entry of the collection `value` at `key` to its own line, so that later entries get one each.
+/// Moves the only entry of the collection `value` at `key` to its own line, so that later entries get a line each.
 pub fn as_block(text: &str, key: &str, value: &Value) -> Option<String> {
     if parts::parts(value)?.len() != 1 {
         return None;

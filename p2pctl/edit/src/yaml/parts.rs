@@ -2,7 +2,7 @@
 //! after a part on the same line belongs to that part.
 
 use super::{
-    layout::{Entry, Layout, Root},
+    layout::{EntryLayout, Layout, Root},
     render::{self, Quotes},
     splice::{Splice, line_end, line_start, remove, replace},
 };
@@ -15,13 +15,13 @@ const PAIRS_MAX: usize = 1_000_000;
 /// An item of a list, or a field of a mapping.
 #[derive(Clone, Copy)]
 pub(super) struct Part<'a> {
-    /// The name of a field; an item has none.
+    /// The name of a field; an item has no name.
     pub(super) name: Option<&'a Value>,
     pub(super) value: &'a Value,
 }
 
 impl Part<'_> {
-    /// A field is known by its name, and an item by its value.
+    /// A field is identified by its name, and an item by its value.
     pub(super) fn is_same_as(self, other: Part<'_>) -> bool {
         match self.name {
             Some(name) => other.name == Some(name),
@@ -38,7 +38,7 @@ struct CommonPart {
 }
 
 /// One splice for each part that differs, in order. `None` if the value can only be replaced as a whole.
-pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Option<Vec<Splice>> {
+pub(super) fn splices(text: &str, entry: &EntryLayout, old: &Value, new: &Value) -> Option<Vec<Splice>> {
     let layout = Layout::of_value(text, entry).ok()?;
     let is_list = old.is_sequence();
     if is_list != new.is_sequence() {
@@ -53,30 +53,43 @@ pub(super) fn splices(text: &str, entry: &Entry, old: &Value, new: &Value) -> Op
     let mut splices = Vec::new();
     let mut next_old = 0;
     let mut next_new = 0;
-    // Each round edits the parts before a kept one, and then that one. The last round edits those after all kept ones.
+    // Each round edits the parts before a common part, and then the common part itself. The last round, for `end`, edits the
+    // parts after all common parts.
     let end = CommonPart { old: old.len(), new: new.len() };
-    for kept in kept(&old, &new).into_iter().chain([end]) {
-        // A new item replaces an old one in place. Fields are known by name, so a new field never replaces another.
-        while is_list && next_old < kept.old && next_new < kept.new {
-            splices.extend(changed(text, &layout, next_old, old[next_old].value, new[next_new].value));
+    for common in common_parts(&old, &new).into_iter().chain([end]) {
+        // A new item replaces an old item in place. Fields are identified by name, so a new field never replaces another.
+        while is_list && next_old < common.old && next_new < common.new {
+            splices.extend(splices_for_part(
+                text,
+                &layout,
+                next_old,
+                old[next_old].value,
+                new[next_new].value,
+            ));
             next_old += 1;
             next_new += 1;
         }
-        for index in next_old..kept.old {
+        for index in next_old..common.old {
             splices.push(remove(text, &layout, index, &layout.entries[index])?);
         }
-        if next_new < kept.new {
-            splices.push(insert(text, &layout, kept.old, &new[next_new..kept.new])?);
+        if next_new < common.new {
+            splices.push(insert(text, &layout, common.old, &new[next_new..common.new])?);
         }
-        if kept.old < old.len() {
-            splices.extend(changed(text, &layout, kept.old, old[kept.old].value, new[kept.new].value));
+        if common.old < old.len() {
+            splices.extend(splices_for_part(
+                text,
+                &layout,
+                common.old,
+                old[common.old].value,
+                new[common.new].value,
+            ));
         }
-        next_old = kept.old + 1;
-        next_new = kept.new + 1;
+        next_old = common.old + 1;
+        next_new = common.new + 1;
     }
 
     // In a flow collection, neighbours may both take the comma between them.
-    if !splices.is_sorted_by(|one, next| one.range.end <= next.range.start) {
+    if !splices.is_sorted_by(|splice, next| splice.range.end <= next.range.start) {
         return None;
     }
     Some(splices)
@@ -91,7 +104,8 @@ pub(super) fn parts(value: &Value) -> Option<Vec<Part<'_>>> {
     Some(fields.iter().map(|(name, value)| Part { name: Some(name), value }).collect())
 }
 
-/// Puts the `new` fields that exist already into their `old` order, which means nothing to a reader of YAML.
+/// Puts the `new` fields that exist already into their `old` order. The order of fields has no meaning in YAML, so the edit need
+/// not move any.
 fn in_written_order<'a>(old: &[Part<'_>], mut new: Vec<Part<'a>>) -> Vec<Part<'a>> {
     let mut slots = Vec::new();
     let mut existing = Vec::new();
@@ -111,7 +125,7 @@ fn in_written_order<'a>(old: &[Part<'_>], mut new: Vec<Part<'a>>) -> Vec<Part<'a
 }
 
 /// Matches old parts to new ones, in order: the common head, the longest common subsequence of the middle, and the common tail.
-fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonPart> {
+fn common_parts(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonPart> {
     let shorter = old.len().min(new.len());
     let mut head = 0;
     while head < shorter && old[head].is_same_as(new[head]) {
@@ -124,14 +138,14 @@ fn kept(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonPart> {
         new_end -= 1;
     }
 
-    let mut kept: Vec<CommonPart> = (0..head).map(|index| CommonPart { old: index, new: index }).collect();
+    let mut common: Vec<CommonPart> = (0..head).map(|index| CommonPart { old: index, new: index }).collect();
     for middle in longest_common_subsequence(&old[head..old_end], &new[head..new_end]) {
-        kept.push(CommonPart { old: head + middle.old, new: head + middle.new });
+        common.push(CommonPart { old: head + middle.old, new: head + middle.new });
     }
     for offset in 0..old.len() - old_end {
-        kept.push(CommonPart { old: old_end + offset, new: new_end + offset });
+        common.push(CommonPart { old: old_end + offset, new: new_end + offset });
     }
-    kept
+    common
 }
 
 /// The result is empty if there are more than [`PAIRS_MAX`] pairs to compare.
@@ -139,7 +153,7 @@ fn longest_common_subsequence(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonP
     if old.len().saturating_mul(new.len()) > PAIRS_MAX {
         return Vec::new();
     }
-    // `length[i][j]` is that of the longest common subsequence of `old[i..]` and `new[j..]`.
+    // `length[i][j]` is the length of the longest common subsequence of `old[i..]` and `new[j..]`.
     let mut length = vec![vec![0_u32; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {
@@ -150,12 +164,12 @@ fn longest_common_subsequence(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonP
             };
         }
     }
-    let mut kept = Vec::new();
+    let mut common = Vec::new();
     let mut i = 0;
     let mut j = 0;
     while i < old.len() && j < new.len() {
         if old[i].is_same_as(new[j]) {
-            kept.push(CommonPart { old: i, new: j });
+            common.push(CommonPart { old: i, new: j });
             i += 1;
             j += 1;
         } else if length[i + 1][j] >= length[i][j + 1] {
@@ -164,11 +178,11 @@ fn longest_common_subsequence(old: &[Part<'_>], new: &[Part<'_>]) -> Vec<CommonP
             j += 1;
         }
     }
-    kept
+    common
 }
 
 /// The splices that change the value of the part at `index`.
-fn changed(text: &str, layout: &Layout, index: usize, old: &Value, new: &Value) -> Vec<Splice> {
+fn splices_for_part(text: &str, layout: &Layout, index: usize, old: &Value, new: &Value) -> Vec<Splice> {
     let entry = &layout.entries[index];
     if old == new {
         return Vec::new();
@@ -176,13 +190,13 @@ fn changed(text: &str, layout: &Layout, index: usize, old: &Value, new: &Value) 
     splices(text, entry, old, new).unwrap_or_else(|| vec![replace(text, layout.root, entry, new)])
 }
 
-/// Inserts new parts before the one at `index`.
+/// Inserts new parts before the part at `index`.
 fn insert(text: &str, layout: &Layout, index: usize, new: &[Part<'_>]) -> Option<Splice> {
     let first = layout.entries.first()?.key_span.start;
     let previous = layout.entries[..index].last();
-    let written: Vec<String> = new.iter().map(|part| written(*part, layout.root)).collect();
+    let rendered: Vec<String> = new.iter().map(|part| render_part(*part, layout.root)).collect();
     if layout.root != Root::Block {
-        let list = written.join(", ");
+        let list = rendered.join(", ");
         return Some(match previous {
             Some(previous) => Splice::insert(previous.value.end, format!(", {list}")),
             None => Splice::insert(first, format!("{list}, ")),
@@ -192,7 +206,7 @@ fn insert(text: &str, layout: &Layout, index: usize, new: &[Part<'_>]) -> Option
     let newline = line_end(text);
     let first_line = line_start(text, first);
     let indent = " ".repeat(first - first_line);
-    let lines: Vec<String> = written.iter().map(|part| format!("{indent}{part}")).collect();
+    let lines: Vec<String> = rendered.iter().map(|part| format!("{indent}{part}")).collect();
     let lines = lines.join(newline);
     let Some(previous) = previous else {
         return Some(Splice::insert(above_comments(text, first_line), lines + newline));
@@ -205,7 +219,7 @@ fn insert(text: &str, layout: &Layout, index: usize, new: &[Part<'_>]) -> Option
 }
 
 /// A part as one line of a collection in the notation `root`.
-fn written(part: Part<'_>, root: Root) -> String {
+fn render_part(part: Part<'_>, root: Root) -> String {
     let value = render::line(part.value, Quotes::Needed);
     match (part.name, root) {
         (Some(name), _) => format!("{}: {value}", render::line(name, Quotes::Needed)),
@@ -214,7 +228,7 @@ fn written(part: Part<'_>, root: Root) -> String {
     }
 }
 
-/// The start of the comment lines directly above `line`, which belong to what is there.
+/// The start of the comment lines directly above `line`, which belong to the entry on that line.
 pub(super) fn above_comments(text: &str, mut line: usize) -> usize {
     while let Some(end) = line.checked_sub(1) {
         let above = line_start(text, end);
@@ -226,15 +240,15 @@ pub(super) fn above_comments(text: &str, mut line: usize) -> usize {
     line
 }
 
-/// Joins all splices into one; none if they overlap.
+/// Joins all splices into one; `None` if there is no splice, or if they overlap.
 pub(super) fn joined(text: &str, splices: Vec<Splice>) -> Option<Splice> {
     let range = splices.first()?.range.start..splices.last()?.range.end;
-    let mut at = range.start;
+    let mut offset = range.start;
     let mut joined = String::new();
     for Splice { range: Range { start, end }, text: new } in splices {
-        joined.push_str(text.get(at..start)?);
+        joined.push_str(text.get(offset..start)?);
         joined.push_str(&new);
-        at = end;
+        offset = end;
     }
     Some(Splice { range, text: joined })
 }

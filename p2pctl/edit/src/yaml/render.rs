@@ -60,7 +60,7 @@ pub fn line(value: &Value, quotes: Quotes) -> String {
     }
 }
 
-/// Renders a list or mapping as the lines of a block; none for empty ones and other values.
+/// Renders a list or mapping as the lines of a block; `None` for an empty collection, and for any other value.
 pub(super) fn block(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Sequence(items) if !items.is_empty() => {
@@ -96,12 +96,15 @@ fn scalar(text: &str, quotes: Quotes) -> String {
 
 /// Whether a string needs no quotes, for every YAML parser: in YAML 1.1, `no` is false and `12:30` a number.
 fn is_plain(text: &str) -> bool {
-    let word = |c: char| c.is_ascii_alphanumeric() || "._/+-".contains(c);
-    // 30s needs no quotes either.
-    let is_time = text.ends_with(|c: char| c.is_ascii_alphabetic()) && parse_duration(text).is_ok();
-    let starts = is_time || text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/');
+    let is_plain_char = |c: char| c.is_ascii_alphanumeric() || "._/+-".contains(c);
+    // A duration such as 30s starts with a digit, but no parser takes it for a number.
+    let is_duration = text.ends_with(|c: char| c.is_ascii_alphabetic()) && parse_duration(text).is_ok();
+    let has_plain_start = is_duration || text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/');
     let is_bool = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| text.eq_ignore_ascii_case(word));
-    starts && !is_bool && text.chars().all(word) && raw::value(text, "").is_ok_and(|value| value.is_string())
+    has_plain_start
+        && !is_bool
+        && text.chars().all(is_plain_char)
+        && raw::value(text, "").is_ok_and(|value| value.is_string())
 }
 
 fn must_be_escaped(c: char) -> bool {

@@ -1,6 +1,7 @@
 //! Changes to a document that may use aliases.
 //!
-//! A change to an anchored value changes its aliases, too. The next pass then finds those wrong, and writes their values out.
+//! A change to an anchored value changes its aliases, too. The next pass then finds that those aliases have the wrong value, and
+//! replaces each with its intended value.
 
 use super::{
     EditError, as_block,
@@ -11,8 +12,8 @@ use super::{
 use p2p_config::raw;
 use serde_yaml::{Mapping, Value};
 
-/// The most passes of a rewrite: one for the change, and one for each key that has aliases of it, with room for aliases within
-/// anchored values.
+/// The most passes of a rewrite: one for the change, and one for each key that has aliases of the changed value, and a margin for
+/// aliases within anchored values.
 const PASSES_MAX: usize = 16;
 
 /// The content of a document as large as a policy.
@@ -27,14 +28,14 @@ pub(crate) fn rewrite(text: &str, key: &str, value: Value) -> Result<String, Edi
     let mut intended = current.clone();
     intended.insert(key.into(), value);
     for _ in 0..PASSES_MAX {
-        // Each pass corrects the first key whose value differs, in the first way that still parses.
+        // Each pass corrects the first key whose value differs, with the first candidate that still parses.
         let Some((key, value)) = intended.iter().find(|(key, value)| current.get(key) != Some(value)) else {
             return if current == intended { Ok(text) } else { Err(EditError::Form) };
         };
         let key = key.as_str().ok_or(EditError::Form)?;
-        let read = |edited: String| Some((mapping(&edited).ok()?, edited));
-        let ways = ways(&text, key, current.get(key), value)?;
-        (current, text) = ways.into_iter().find_map(read).ok_or(EditError::Form)?;
+        let parse = |edited: String| Some((mapping(&edited).ok()?, edited));
+        let candidates = candidate_texts(&text, key, current.get(key), value)?;
+        (current, text) = candidates.into_iter().find_map(parse).ok_or(EditError::Form)?;
         text = as_block(&text, key, value).unwrap_or(text);
     }
     Err(EditError::Form)
@@ -51,26 +52,31 @@ pub(crate) fn without(text: &str, key: &str) -> Result<String, EditError> {
 }
 
 /// The texts that may have `new` at `key`, the best one first.
-fn ways(text: &str, key: &str, old: Option<&Value>, new: &Value) -> Result<Vec<String>, EditError> {
+fn candidate_texts(
+    text: &str,
+    key: &str,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<Vec<String>, EditError> {
     let layout = Layout::of(text)?;
     let (Some((_, entry)), Some(old)) = (layout.entry(key), old) else {
-        // At the end, since a commented-out key may stand within another value.
+        // The order is reversed to prefer the end of the text, since a commented-out key may stand within another value.
         return Ok(insert(text, &layout, key, new).iter().rev().map(|splice| splice.apply(text)).collect());
     };
-    let mut ways = Vec::new();
+    let mut candidates = Vec::new();
     if let Some(by_parts) = parts::splices(&layout.mask_aliases(text), entry, old, new) {
-        ways.extend(apply_without_loss(text, by_parts));
+        candidates.extend(apply_without_loss(text, by_parts));
     }
-    ways.extend(apply_without_loss(text, vec![replace(text, layout.root, entry, new)]));
-    Ok(ways)
+    candidates.extend(apply_without_loss(text, vec![replace(text, layout.root, entry, new)]));
+    Ok(candidates)
 }
 
-/// `text` after `splices`, with the comments and anchors that those would remove. `None` if they overlap.
+/// `text` after `splices`, with the comments and anchors that the splices would remove. `None` if the splices overlap.
 fn apply_without_loss(text: &str, splices: Vec<Splice>) -> Option<String> {
-    let mut all: Vec<_> = splices.iter().filter_map(|splice| keep_comments(text, splice)).collect();
-    all.extend(splices.into_iter().map(|splice| keep_anchor(text, splice)));
-    all.sort_by_key(|splice| (splice.range.start, splice.range.end));
-    Some(parts::joined(text, all)?.apply(text))
+    let mut all_splices: Vec<_> = splices.iter().filter_map(|splice| keep_comments(text, splice)).collect();
+    all_splices.extend(splices.into_iter().map(|splice| keep_anchor(text, splice)));
+    all_splices.sort_by_key(|splice| (splice.range.start, splice.range.end));
+    Some(parts::joined(text, all_splices)?.apply(text))
 }
 
 /// Moves the comments that `splice` would remove to lines above it.
@@ -89,11 +95,12 @@ fn keep_comments(text: &str, splice: &Splice) -> Option<Splice> {
 
 /// The comment of a line begins at a `#` that stands first or after a blank.
 fn comment_in(line: &str) -> Option<&str> {
-    let (at, _) = line.match_indices('#').find(|(at, _)| *at == 0 || line[..*at].ends_with([' ', '\t']))?;
-    Some(&line[at..])
+    let (offset, _) =
+        line.match_indices('#').find(|(offset, _)| *offset == 0 || line[..*offset].ends_with([' ', '\t']))?;
+    Some(&line[offset..])
 }
 
-/// Gives the new value the anchor of the one that it replaces, without which the aliases would not parse.
+/// Gives the new value the anchor of the value that it replaces, without which the aliases would not parse.
 fn keep_anchor(text: &str, mut splice: Splice) -> Splice {
     if !splice.text.is_empty()
         && let Some(anchor) = text[splice.range.clone()].split_whitespace().next()

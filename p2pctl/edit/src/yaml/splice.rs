@@ -1,7 +1,7 @@
 //! Changes to an entry in a text: replacing its value, inserting it, or removing it. Everything else stays as it is.
 
 use super::{
-    layout::{BOM, Entry, Form, Layout, Root},
+    layout::{BOM, EntryLayout, Form, Layout, Root},
     render::{self, Quotes},
 };
 use serde_yaml::Value;
@@ -23,13 +23,13 @@ impl Splice {
         [&text[..self.range.start], &self.text, &text[self.range.end..]].concat()
     }
 
-    pub(super) fn insert(at: usize, text: String) -> Self {
-        Self { range: at..at, text }
+    pub(super) fn insert(offset: usize, text: String) -> Self {
+        Self { range: offset..offset, text }
     }
 }
 
 /// Replaces the value of an entry.
-pub(super) fn replace(text: &str, root: Root, entry: &Entry, value: &Value) -> Splice {
+pub(super) fn replace(text: &str, root: Root, entry: &EntryLayout, value: &Value) -> Splice {
     let gap = entry.after_colon..entry.value.start;
     let old = entry.value.clone();
     match entry.form {
@@ -39,20 +39,20 @@ pub(super) fn replace(text: &str, root: Root, entry: &Entry, value: &Value) -> S
         Form::Missing | Form::Flow => Splice { range: old, text: render::line(value, Quotes::Needed) },
         Form::Scalar(quotes) => Splice { range: old, text: render::line(value, quotes) },
         Form::BlockList(first) | Form::BlockMapping(first) => {
-            let same_kind = match entry.form {
+            let is_same_kind = match entry.form {
                 Form::BlockList(_) => value.is_sequence(),
                 Form::BlockMapping(_) => value.is_mapping(),
                 Form::Scalar(_) | Form::Flow | Form::Missing => false,
             };
-            if same_kind && let Some(lines) = render::block(value) {
+            if is_same_kind && let Some(lines) = render::block(value) {
                 let indent = " ".repeat(column(text, first));
                 let text = lines.join(&format!("{}{indent}", line_end(text)));
                 return Splice { range: first..old.end, text };
             }
             let line = render::line(value, Quotes::Needed);
             // A comment, an anchor or a tag between the colon and the block keeps the value from moving up to the key.
-            let commented = text[gap].contains('#') || old.start < first;
-            if !commented {
+            let is_separated_from_key = text[gap].contains('#') || old.start < first;
+            if !is_separated_from_key {
                 return Splice { range: entry.after_colon..old.end, text: format!(" {line}") };
             }
             // A value below a comment stays on its own line, indented deeper than the key.
@@ -64,7 +64,7 @@ pub(super) fn replace(text: &str, root: Root, entry: &Entry, value: &Value) -> S
     }
 }
 
-/// The possible ways to add an entry, the best one first.
+/// The possible splices that add an entry, the best one first.
 pub(super) fn insert(text: &str, layout: &Layout, key: &str, value: &Value) -> Vec<Splice> {
     let entry = format!("{key}: {}", render::line(value, Quotes::Needed));
     if let Root::Flow(open) = layout.root {
@@ -76,27 +76,27 @@ pub(super) fn insert(text: &str, layout: &Layout, key: &str, value: &Value) -> V
     let first = layout.entries.first().map_or(0, |first| first.key_span.start);
     let indent = " ".repeat(column(text, first));
     let line = format!("{indent}{entry}{}", line_end(text));
-    let below = below_comment(text, key).map(|at| Splice::insert(at, line.clone()));
-    let last = match text[..layout.end].chars().next_back() {
+    let below = below_comment(text, key).map(|offset| Splice::insert(offset, line.clone()));
+    let at_end = match text[..layout.end].chars().next_back() {
         None | Some('\n' | BOM) => Splice::insert(layout.end, line),
         Some(_) => Splice::insert(layout.end, format!("{}{indent}{entry}", line_end(text))),
     };
-    below.into_iter().chain([last]).collect()
+    below.into_iter().chain([at_end]).collect()
 }
 
 /// The start of the line below a commented-out `# key: ...`, the natural place for the key.
 fn below_comment(text: &str, key: &str) -> Option<usize> {
-    let mut at = 0;
-    let mut found = false;
+    let mut offset = 0;
+    let mut is_key_found = false;
     for line in text.split_inclusive('\n') {
         let continues_value = line.starts_with("#  ") || line.starts_with("# -");
-        if found && !continues_value {
+        if is_key_found && !continues_value {
             break;
         }
-        found |= is_commented_out(line, key);
-        at += line.len();
+        is_key_found |= is_commented_out(line, key);
+        offset += line.len();
     }
-    if found && text[..at].ends_with('\n') { Some(at) } else { None }
+    if is_key_found && text[..offset].ends_with('\n') { Some(offset) } else { None }
 }
 
 /// Whether `line` starts with `# key:` or `#key:`.
@@ -107,7 +107,7 @@ fn is_commented_out(line: &str, key: &str) -> bool {
 }
 
 /// Removes an entry: its lines, or its part of a flow collection.
-pub(super) fn remove(text: &str, layout: &Layout, index: usize, entry: &Entry) -> Option<Splice> {
+pub(super) fn remove(text: &str, layout: &Layout, index: usize, entry: &EntryLayout) -> Option<Splice> {
     let span = entry.key_span.start..entry.value.end.max(entry.after_colon);
     let range = if layout.root == Root::Block {
         lines_in_block(text, &span)?
@@ -161,12 +161,12 @@ fn with_comma_before(text: &str, span: &Range<usize>) -> Range<usize> {
     }
 }
 
-pub(super) fn line_start(text: &str, at: usize) -> usize {
-    text[..at].rfind('\n').map_or(0, |newline| newline + 1)
+pub(super) fn line_start(text: &str, offset: usize) -> usize {
+    text[..offset].rfind('\n').map_or(0, |newline| newline + 1)
 }
 
-fn column(text: &str, at: usize) -> usize {
-    text[line_start(text, at)..at].trim_start_matches(BOM).chars().count()
+fn column(text: &str, offset: usize) -> usize {
+    text[line_start(text, offset)..offset].trim_start_matches(BOM).chars().count()
 }
 
 /// The line ending that `text` uses, `\n` or `\r\n`, judged by its first line.

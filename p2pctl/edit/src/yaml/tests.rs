@@ -107,7 +107,7 @@ fn only_the_value_changes() {
 }
 
 #[test]
-fn what_cannot_be_edited_safely_is_left_alone() {
+fn unsafe_edits_are_refused() {
     let anchored = "port: 1\nzone: &z eu\nlabels: {zone: *z}\n";
     assert_eq!(edited(anchored, "zone", "b"), Err(EditError::Anchored { line: 3 }));
     assert_eq!(edited(anchored, "zone", ""), Err(EditError::Anchored { line: 3 }));
@@ -180,12 +180,12 @@ fn file() -> impl Strategy<Value = String> {
         if marked {
             text.push_str("--- # begins\n");
         }
-        let mut seen = Vec::new();
+        let mut used_keys = Vec::new();
         for (comments, (key, entry), behind) in parts {
-            if seen.contains(&key) {
+            if used_keys.contains(&key) {
                 continue;
             }
-            seen.push(key);
+            used_keys.push(key);
             text.extend(comments);
             text.push_str(&entry);
             // In a block scalar, # does not start a comment.
@@ -376,7 +376,7 @@ fn only_the_comments_of_a_removed_part_may_go() {
         let layout = super::Layout::of(text).unwrap();
         let (_, entry) = layout.entry("access").unwrap();
         let (_, old) = super::entries(text).unwrap().remove(0);
-        let removed = super::comments::removed(text, entry, &old, &value(new));
+        let removed = super::comments::removed_ranges(text, entry, &old, &value(new));
         let may_go: Vec<&str> = text
             .match_indices('#')
             .filter(|(at, _)| removed.iter().any(|range| range.contains(at)))

@@ -2,7 +2,7 @@
 
 use super::{
     CaFiles, failure,
-    passphrase::{PassphraseSource, ask_twice},
+    passphrase::{PassphraseSource, prompt_for_new},
     sealed,
 };
 use crate::{
@@ -45,8 +45,9 @@ pub(crate) struct BackupArgs {
     passphrase: PassphraseSource,
 }
 
+/// The structured output.
 #[derive(Serialize)]
-struct Made<'a> {
+struct BackupSummary<'a> {
     file: &'a PathBuf,
     made_at: &'a str,
     ca: &'a str,
@@ -55,7 +56,7 @@ struct Made<'a> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
-    let files = args.files.found();
+    let files = args.files.locate();
     let cert = files.cert();
     let key = files.key();
     let contents = Contents::of(&cert, &key, UnixTime::now()).map_err(failure)?;
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
     }
     let passphrase = match args.passphrase.read()? {
         Some(passphrase) => passphrase,
-        None => ask_twice()?,
+        None => prompt_for_new()?,
     };
     let bytes = contents.to_bytes();
     let sealing = spawn_blocking(move || sealed::seal(&bytes, &passphrase));
@@ -83,7 +84,8 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
              coordinator with the root's key.",
         );
     }
-    let made = Made { file: &args.out, made_at: contents.made_at(), ca: ca.subject(), ca_pin: pin(&ca) };
-    output.changed(true).object("CaBackup", &made, |_| format!("{}\n", args.out.display()))?;
+    let summary =
+        BackupSummary { file: &args.out, made_at: contents.made_at(), ca: ca.subject(), ca_pin: pin(&ca) };
+    output.changed(true).object("CaBackup", &summary, |_| format!("{}\n", args.out.display()))?;
     Ok(Exit::Success)
 }

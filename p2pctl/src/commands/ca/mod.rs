@@ -37,8 +37,8 @@ pub(crate) struct CaFiles {
 }
 
 impl CaFiles {
-    /// The files of an existing CA, which is looked for elsewhere if no flag names it.
-    fn found(&self) -> Self {
+    /// The files of an existing CA, which is also searched in the usual other directories if no flag names its files.
+    fn locate(&self) -> Self {
         let is_named = self.ca_cert_file.is_some() || self.ca_key_file.is_some();
         let elsewhere = if is_named { None } else { super::certs::generate::ca_elsewhere(&self.ca_dir) };
         Self { ca_dir: elsewhere.map_or_else(|| self.ca_dir.clone(), PathBuf::from), ..self.clone() }

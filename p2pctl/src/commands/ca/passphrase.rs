@@ -33,9 +33,10 @@ impl Passphrase {
         Ok(Self(SecretString::from(line.to_owned())))
     }
 
-    /// [`Self::new`] for an existing backup, where a byte order mark may have counted as a character.
+    /// [`Self::new`] for an existing backup, whose passphrase may be one character short: earlier releases included a byte order
+    /// mark in the length.
     pub(super) fn existing(text: &str) -> Result<Self, Failure> {
-        Self::new(text).or_else(|short| Self::new(&format!("{BOM}{text}")).map_err(|_| short))
+        Self::new(text).or_else(|too_short| Self::new(&format!("{BOM}{text}")).map_err(|_| too_short))
     }
 
     /// The passphrase as earlier releases read it from a file with a byte order mark.
@@ -67,9 +68,9 @@ impl PassphraseSource {
     pub(super) fn text(&self) -> Result<Option<String>, Failure> {
         let Some(path) = &self.passphrase_file else { return Ok(None) };
         let text = if path.as_os_str() == "-" {
-            read_some(io::stdin().lock())
+            read_bounded(io::stdin().lock())
         } else {
-            File::open(path).and_then(read_some)
+            File::open(path).and_then(read_bounded)
         };
         text.map(Some).map_err(|error| {
             Failure::usage(format!("cannot read the passphrase from {}: {error}", path.display()))
@@ -78,21 +79,21 @@ impl PassphraseSource {
 }
 
 /// Reads at most `MAX_PASSPHRASE_LEN` bytes of text.
-fn read_some(from: impl Read) -> io::Result<String> {
+fn read_bounded(reader: impl Read) -> io::Result<String> {
     let mut text = String::new();
-    p2p_types::text::reader(from).take(MAX_PASSPHRASE_LEN).read_to_string(&mut text)?;
+    p2p_types::text::reader(reader).take(MAX_PASSPHRASE_LEN).read_to_string(&mut text)?;
     Ok(text)
 }
 
-/// Asks for an existing passphrase on the terminal.
-pub(super) fn ask_once() -> Result<Passphrase, Failure> {
-    Passphrase::existing(&ask("Passphrase of the backup: ")?)
+/// Prompts for an existing passphrase on the terminal.
+pub(super) fn prompt_for_existing() -> Result<Passphrase, Failure> {
+    Passphrase::existing(&read_without_echo("Passphrase of the backup: ")?)
 }
 
-/// Asks twice for a new passphrase on the terminal: a typo would otherwise be noticed only when restoring.
-pub(super) fn ask_twice() -> Result<Passphrase, Failure> {
-    let first = Passphrase::new(&ask("New passphrase for the backup: ")?)?;
-    let second = ask("Repeat the passphrase: ")?;
+/// Prompts twice for a new passphrase on the terminal: a typo would otherwise be noticed only when restoring.
+pub(super) fn prompt_for_new() -> Result<Passphrase, Failure> {
+    let first = Passphrase::new(&read_without_echo("New passphrase for the backup: ")?)?;
+    let second = read_without_echo("Repeat the passphrase: ")?;
     if first.0.expose_secret() != second.lines().next().unwrap_or_default() {
         return Err(Failure::usage("the two passphrases differ; nothing was written"));
     }
@@ -100,44 +101,44 @@ pub(super) fn ask_twice() -> Result<Passphrase, Failure> {
 }
 
 /// Reads a line from the terminal without echo, even if stdin and stdout are redirected.
-fn ask(prompt: &str) -> Result<String, Failure> {
+fn read_without_echo(prompt: &str) -> Result<String, Failure> {
     let no_terminal = |error: io::Error| {
         Failure::usage(format!("cannot ask for the passphrase without a terminal ({error})"))
             .hint("Pass --passphrase-file FILE, or - for stdin.")
     };
     let terminal = File::options().read(true).write(true).open("/dev/tty").map_err(no_terminal)?;
     let mut line = String::new();
-    let asked = {
-        let _hidden = Hidden::new(&terminal).map_err(|error| no_terminal(error.into()))?;
+    let read_result = {
+        let _echo_guard = EchoGuard::new(&terminal).map_err(|error| no_terminal(error.into()))?;
         (&terminal)
             .write_all(prompt.as_bytes())
             .and_then(|()| BufReader::new((&terminal).take(MAX_PASSPHRASE_LEN)).read_line(&mut line))
     };
     // Without echo, Enter has not moved the cursor to a new line.
-    asked.and_then(|_| (&terminal).write_all(b"\n")).map_err(no_terminal)?;
+    read_result.and_then(|_| (&terminal).write_all(b"\n")).map_err(no_terminal)?;
     Ok(line)
 }
 
 /// Disables the terminal's echo until it is dropped.
-struct Hidden<'a> {
+struct EchoGuard<'a> {
     terminal: &'a File,
-    before: Termios,
+    original_modes: Termios,
 }
 
-impl<'a> Hidden<'a> {
+impl<'a> EchoGuard<'a> {
     fn new(terminal: &'a File) -> rustix::io::Result<Self> {
-        let before = tcgetattr(terminal)?;
-        let mut modes = before.clone();
+        let original_modes = tcgetattr(terminal)?;
+        let mut modes = original_modes.clone();
         modes.local_modes.remove(LocalModes::ECHO);
         tcsetattr(terminal, OptionalActions::Flush, &modes)?;
-        Ok(Self { terminal, before })
+        Ok(Self { terminal, original_modes })
     }
 }
 
-impl Drop for Hidden<'_> {
+impl Drop for EchoGuard<'_> {
     fn drop(&mut self) {
         // Nothing to restore if the terminal is gone.
-        if tcsetattr(self.terminal, OptionalActions::Now, &self.before).is_err() {}
+        if tcsetattr(self.terminal, OptionalActions::Now, &self.original_modes).is_err() {}
     }
 }
 
@@ -153,7 +154,7 @@ mod tests {
         for short in ["", "\n", "hunter2", "\ncorrect horse battery"] {
             assert!(read(short).is_err_and(|failure| failure.message.contains("at least 12 characters")));
         }
-        let shown = format!("{:?}", Passphrase::new("correct horse battery").expect("long enough"));
-        assert!(!shown.contains("horse"), "{shown}");
+        let debug_text = format!("{:?}", Passphrase::new("correct horse battery").expect("long enough"));
+        assert!(!debug_text.contains("horse"), "{debug_text}");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     CaFiles, failure,
-    passphrase::{Passphrase, PassphraseSource, ask_once},
+    passphrase::{Passphrase, PassphraseSource, prompt_for_existing},
     sealed,
 };
 use crate::{
@@ -58,15 +58,16 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let key = args.files.key();
     check_free(&key).map_err(failure)?;
     let encrypted = read(&args.file)?;
-    sealed::check(&encrypted).map_err(|error| about(&args.file, error))?;
+    sealed::check(&encrypted).map_err(|error| with_file_name(&args.file, error))?;
     let passphrase = match args.passphrase.text()? {
         Some(text) => Passphrase::existing(&text)?,
-        None => ask_once()?,
+        None => prompt_for_existing()?,
     };
-    let opening = spawn_blocking(move || sealed::open(&encrypted, &passphrase));
-    let opened = waiting("decrypting", opening).await.map_err(|error| Failure::other(error.to_string()))?;
-    let bytes = opened.map_err(|error| about(&args.file, error))?;
-    let contents = Contents::parse(&bytes).map_err(|error| about(&args.file, failure(error)))?;
+    let decryption = spawn_blocking(move || sealed::open(&encrypted, &passphrase));
+    let decrypted =
+        waiting("decrypting", decryption).await.map_err(|error| Failure::other(error.to_string()))?;
+    let bytes = decrypted.map_err(|error| with_file_name(&args.file, error))?;
+    let contents = Contents::parse(&bytes).map_err(|error| with_file_name(&args.file, failure(error)))?;
     let ca = contents.ca().map_err(failure)?;
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
@@ -85,7 +86,7 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
 }
 
 /// Puts the name of `file` before the message of `failure`.
-fn about(file: &Path, failure: Failure) -> Failure {
+fn with_file_name(file: &Path, failure: Failure) -> Failure {
     Failure { message: format!("{}: {}", file.display(), failure.message), ..failure }
 }
 
@@ -95,8 +96,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     let read = File::open(path).and_then(|file| file.take(MAX_BACKUP_LEN + 1).read_to_end(&mut bytes));
     read.map_err(|error| {
         let message = format!("cannot read {}: {error}", path.display());
-        let missing = error.kind() == std::io::ErrorKind::NotFound;
-        if missing { Failure::not_found(message) } else { Failure::other(message) }
+        let is_missing = error.kind() == std::io::ErrorKind::NotFound;
+        if is_missing { Failure::not_found(message) } else { Failure::other(message) }
     })?;
     if bytes.len() as u64 > MAX_BACKUP_LEN {
         return Err(Failure::other(format!("{} is too large to be a backup of a CA", path.display())));

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The interval between status requests.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Replaces the cluster's root CA step by step, without downtime
 ///
@@ -56,7 +56,7 @@ pub(crate) struct RotateArgs {
 
 /// The structured output.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct RotationOutput<'a> {
     step: &'a str,
     waiting_for: &'a [String],
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -66,19 +66,19 @@ struct Shown<'a> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    confirm(&question(&args.force), args.yes || args.status)?;
+    confirm(&confirmation_prompt(&args.force), args.yes || args.status)?;
     let mut action = if args.status { RotateCaAction::Look } else { RotateCaAction::Begin };
     let started = Instant::now();
     let mut last_line = String::new();
     loop {
         // A new connection each time, because the coordinator's certificate changes during the rotation.
-        let status = ask(args, action, session, output).await?;
-        let done =
+        let status = send_action(args, action, session, output).await?;
+        let is_done =
             matches!(status.step(), RotationStep::Done | RotationStep::Idle | RotationStep::Unspecified);
-        if done || args.no_wait || args.status {
-            return show(&status, &output.changed(!args.status));
+        if is_done || args.no_wait || args.status {
+            return print_status(&status, &output.changed(!args.status));
         }
-        // If the final answer is lost, `Begin` would start another rotation.
+        // If the final response is lost, repeating `Begin` would start another rotation.
         action = RotateCaAction::GoOn;
         let line = progress(&status);
         if line != last_line {
@@ -88,11 +88,12 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
             }
             last_line = line;
         }
-        waiting_since(started, &awaited(&status), sleep(LOOK)).await;
+        waiting_since(started, &awaited_count(&status), sleep(POLL_INTERVAL)).await;
     }
 }
 
-fn question(force: &[NodeId]) -> String {
+/// The confirmation prompt. `force` lists the nodes that the rotation skips.
+fn confirmation_prompt(force: &[NodeId]) -> String {
     let forced: Vec<&str> = force.iter().map(NodeId::as_str).collect();
     let forced = if forced.is_empty() {
         String::new()
@@ -105,8 +106,8 @@ fn question(force: &[NodeId]) -> String {
     )
 }
 
-/// Sends `action` to a coordinator, which answers with the status of the rotation.
-async fn ask(
+/// Sends `action` to a coordinator, which responds with the status of the rotation.
+async fn send_action(
     args: &RotateArgs,
     action: RotateCaAction,
     session: &Session<'_>,
@@ -118,7 +119,7 @@ async fn ask(
     session.at_coordinator(output, rotate).await
 }
 
-fn word(step: RotationStep) -> &'static str {
+fn step_label(step: RotationStep) -> &'static str {
     match step {
         RotationStep::Unspecified | RotationStep::Idle => "idle",
         RotationStep::Spreading => "spreading",
@@ -128,28 +129,28 @@ fn word(step: RotationStep) -> &'static str {
 }
 
 fn progress(status: &RotateCaStatus) -> String {
-    let what = match status.step() {
+    let description = match status.step() {
         RotationStep::Unspecified | RotationStep::Idle => "No rotation is in progress",
         RotationStep::Spreading => "Distributing the new root",
         RotationStep::Reissuing => "Reissuing certificates below the new root",
         RotationStep::Done => "The old root is dropped",
     };
     if status.waiting_for.is_empty() {
-        what.to_owned()
+        description.to_owned()
     } else {
-        format!("{what}; waiting for {}", names(status))
+        format!("{description}; waiting for {}", awaited_names(status))
     }
 }
 
 /// The nodes that the rotation waits for.
-fn names(status: &RotateCaStatus) -> String {
+fn awaited_names(status: &RotateCaStatus) -> String {
     let name =
         |node: &String| if status.away.contains(node) { format!("{node} (away)") } else { node.clone() };
     status.waiting_for.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// The number of nodes that the rotation waits for. The progress line must not wrap, and the names are above it.
-fn awaited(status: &RotateCaStatus) -> String {
+/// The number of nodes that the rotation waits for. The progress line must not wrap, and a note above it has the names.
+fn awaited_count(status: &RotateCaStatus) -> String {
     match status.waiting_for.len() {
         0 => "waiting for the next step".to_owned(),
         1 => "waiting for 1 node".to_owned(),
@@ -158,9 +159,9 @@ fn awaited(status: &RotateCaStatus) -> String {
 }
 
 /// Prints the status at which the command ends, and what is left to do.
-fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
-    let shown = Shown {
-        step: word(status.step()),
+fn print_status(status: &RotateCaStatus, output: &Output) -> Outcome {
+    let body = RotationOutput {
+        step: step_label(status.step()),
         waiting_for: &status.waiting_for,
         away: &status.away,
         bundle_serial: status.serial,
@@ -175,11 +176,11 @@ fn show(status: &RotateCaStatus, output: &Output) -> Outcome {
     } else if matches!(status.step(), RotationStep::Spreading | RotationStep::Reissuing) {
         output.note("The rotation takes its next step only while `p2pctl ca rotate` runs.");
     }
-    output.object("CaRotation", &shown, |output| {
+    output.object("CaRotation", &body, |output| {
         let tone = if status.waiting_for.is_empty() { Tone::Good } else { Tone::Warn };
         let mut lines = Table::lines("");
-        lines.row(vec!["step".into(), Cell::new(shown.step, tone)]);
-        lines.row(vec!["waiting for".into(), names(status).into()]);
+        lines.row(vec!["step".into(), Cell::new(body.step, tone)]);
+        lines.row(vec!["waiting for".into(), awaited_names(status).into()]);
         lines.row(vec!["bundle serial".into(), status.serial.to_string().into()]);
         output.render(&lines)
     })?;
@@ -192,9 +193,11 @@ mod tests {
 
     #[test]
     fn who_is_not_waited_for_is_named_before_it_begins() {
-        assert!(question(&[]).ends_with("and clients the new ca_cert.pem."));
+        assert!(confirmation_prompt(&[]).ends_with("and clients the new ca_cert.pem."));
         let node = |id: &str| id.parse().expect("an id");
-        assert!(question(&[node("w-7"), node("w-8")]).ends_with(" w-7, w-8 may have to join again."));
+        assert!(
+            confirmation_prompt(&[node("w-7"), node("w-8")]).ends_with(" w-7, w-8 may have to join again.")
+        );
     }
 
     #[test]

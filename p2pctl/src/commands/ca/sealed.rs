@@ -12,7 +12,7 @@ const MAX_WORK_FACTOR: u8 = 20;
 const ARMOR: &[u8] = b"-----BEGIN AGE ENCRYPTED FILE-----";
 const MAGIC: &[u8] = b"age-encryption.org/v1";
 
-/// Encrypts.
+/// Encrypts `bytes` with the passphrase.
 pub(super) fn seal(bytes: &[u8], passphrase: &Passphrase) -> Result<String, Failure> {
     seal_with(bytes, passphrase, WORK_FACTOR)
 }
@@ -24,7 +24,7 @@ fn seal_with(bytes: &[u8], passphrase: &Passphrase, work_factor: u8) -> Result<S
         .map_err(|error| Failure::other(format!("cannot encrypt the backup: {error}")))
 }
 
-/// Fails for anything but an age file, so that nobody is asked for a passphrase in vain.
+/// Fails for anything but an age file, so that nobody is prompted for a passphrase in vain.
 pub(super) fn check(sealed: &[u8]) -> Result<(), Failure> {
     let trimmed = sealed.trim_ascii_start();
     if trimmed.starts_with(ARMOR) || trimmed.starts_with(MAGIC) {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_opened_says_why() {
+    fn each_decryption_failure_has_its_reason() {
         let right = passphrase("correct horse battery");
         let text = seal_with(&[7; 300], &right, 4).expect("sealed");
         let lines: Vec<&str> = text.lines().collect();

@@ -1,26 +1,26 @@
-//! What the certificates on disk mean for those that `generate` and `issue` write.
+//! Checks of the certificates on disk, for the roles, notes and warnings of `generate` and `issue`.
 
 use crate::files::read_pem;
 use p2p_identity::{CertificateInfo, UnixTime, inspect};
 use p2p_types::{NodeId, Role};
 use std::path::{Path, PathBuf};
 
-/// The certificates in `file`; none if it cannot be read or parsed.
+/// The certificates in `file`; empty if the file cannot be read or parsed.
 fn certificates(file: &Path) -> Vec<CertificateInfo> {
     read_pem(file).ok().and_then(|pem| inspect(&pem, UnixTime::now()).ok()).unwrap_or_default()
 }
 
-/// The role in the certificate of `name`, if `directory` has one of a node.
+/// The role in the certificate of `name`, if `directory` has a node certificate of that name.
 pub(super) fn role_of_node(directory: &Path, name: &NodeId) -> Option<Role> {
     let role = certificates(&directory.join(format!("{name}_cert.pem"))).first()?.role?;
     role.parse().ok().filter(|role: &Role| role.is_node())
 }
 
-/// A note if the CA has cut the `written` certificates to fewer than these `days`.
-pub(super) fn early_expiry(written: &[PathBuf], days: u32) -> Option<String> {
+/// A note if the `written` certificates are valid for fewer than the requested `days`, because their CA expires sooner.
+pub(super) fn early_expiry_note(written: &[PathBuf], days: u32) -> Option<String> {
     let CertificateInfo { days_left, not_after, .. } =
         written.iter().flat_map(|file| certificates(file)).find(|info| !info.is_ca)?;
-    // A day that has begun no longer counts as left.
+    // `days_left` is rounded down, so a new certificate is one day short of its lifetime.
     if days_left + 1 >= i64::from(days) {
         return None;
     }
@@ -30,7 +30,7 @@ pub(super) fn early_expiry(written: &[PathBuf], days: u32) -> Option<String> {
 }
 
 /// A warning if both `certs` and the working directory have a CA key of one cluster, as an earlier `generate_certs.sh` left them.
-pub(super) fn second_ca(out: &Path) -> Option<String> {
+pub(super) fn second_ca_warning(out: &Path) -> Option<String> {
     if out != Path::new("certs") {
         return None;
     }
@@ -48,7 +48,7 @@ pub(super) fn second_ca(out: &Path) -> Option<String> {
     )
 }
 
-/// The newest root in `directory`, if that has a CA key, too.
+/// The newest root in `directory`, if the directory has a CA key, too.
 fn newest_root_with_key(directory: &Path) -> Option<CertificateInfo> {
     if !directory.join("ca_key.pem").exists() {
         return None;

@@ -1,6 +1,6 @@
 //! `p2pctl certs generate`
 
-use super::existing::{early_expiry, role_of_node, second_ca};
+use super::existing::{early_expiry_note, role_of_node, second_ca_warning};
 use crate::{
     context::{CERTIFICATES, Context, Contexts},
     error::{Exit, Failure, Outcome},
@@ -77,7 +77,7 @@ struct NodeRole {
 }
 
 impl NodeRole {
-    /// The role that is given, or else that of the node's certificate in `directory`.
+    /// The role on the command line, or else the role in the node's certificate in `directory`.
     fn role_in(&self, directory: &Path) -> Role {
         self.role.or_else(|| role_of_node(directory, &self.node)).unwrap_or(Role::Worker)
     }
@@ -86,8 +86,11 @@ impl NodeRole {
 impl FromStr for NodeRole {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, role) = text.split_once(':').map_or((text, None), |(name, role)| (name, Some(role)));
-        let node = name.parse().map_err(|why| format!("{name:?} is not a node name: {why}"))?;
+        let (name, role) = match text.split_once(':') {
+            Some((name, role)) => (name, Some(role)),
+            None => (text, None),
+        };
+        let node = name.parse().map_err(|error| format!("{name:?} is not a node name: {error}"))?;
         let parse = |role: &str| {
             let role: Option<Role> = role.parse().ok().filter(|role: &Role| role.is_node());
             role.ok_or("the role must be coordinator or worker, as in NAME:coordinator")
@@ -112,7 +115,7 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
         nodes: args.nodes.iter().map(|spec| (spec.node.clone(), spec.role_in(&args.out))).collect(),
         out: args.out,
         cluster_id: args.cluster_id,
-        sans: reached_at(args.sans, endpoint),
+        sans: with_endpoint_host(args.sans, endpoint),
         days: args.days,
         self_signed: args.self_signed,
         force: args.force,
@@ -127,29 +130,29 @@ pub(crate) fn run(mut args: GenerateArgs, endpoint: Option<&Endpoint>, output: &
             )),
         }
     }
-    written(&files, output)?;
-    if let Some(note) = early_expiry(&files, request.days) {
+    print_written_files(&files, output)?;
+    if let Some(note) = early_expiry_note(&files, request.days) {
         output.note(&note);
     }
-    note_missing_names(&request, output);
-    let is_new = files.iter().any(|file| file.ends_with("ca_key.pem"));
-    if is_new {
-        note_new_ca(&request.out, output);
+    report_missing_names(&request, output);
+    let is_new_ca = files.iter().any(|file| file.ends_with("ca_key.pem"));
+    if is_new_ca {
+        report_new_ca(&request.out, output);
     } else if !request.self_signed
-        && let Some(warning) = second_ca(&request.out)
+        && let Some(warning) = second_ca_warning(&request.out)
     {
         output.note(&warning);
     }
     if !request.self_signed
-        && let Some(context) = context(&request, endpoint, is_new)
+        && let Some(context) = admin_context(&request, endpoint, is_new_ca)
     {
         save_context(context, output);
     }
     Ok(Exit::Success)
 }
 
-/// Says how to guard the key of the new CA in `out`, and warns if the directory above has another.
-fn note_new_ca(out: &Path, output: &Output) {
+/// Prints how to protect the key of the new CA in `out`, and warns if the parent directory has another CA.
+fn report_new_ca(out: &Path, output: &Output) {
     let key = out.join("ca_key.pem");
     output.note(&format!(
         "Whoever has {} controls the cluster: keep it on one coordinator only, with a copy offline.",
@@ -164,7 +167,7 @@ fn note_new_ca(out: &Path, output: &Output) {
     }
 }
 
-/// Saves `context`, unless that of another cluster has its name.
+/// Saves `context`, unless the context of another cluster has the same name.
 fn save_context(context: Context, output: &Output) {
     if context.is_name_taken() {
         output.note(&context.not_saved());
@@ -178,8 +181,8 @@ fn save_context(context: Context, output: &Output) {
     }
 }
 
-/// Says which default names the new certificates lack, because the CA's name constraints forbid them.
-fn note_missing_names(request: &GenerateRequest, output: &Output) {
+/// Prints which default names the new certificates lack, because the CA's name constraints forbid them.
+fn report_missing_names(request: &GenerateRequest, output: &Output) {
     for (node, _role) in &request.nodes {
         let Ok(pem) = fs::read(request.out.join(format!("{node}_cert.pem"))) else { continue };
         let Ok(chain) = p2p_identity::pem::certificates(&pem) else { continue };
@@ -196,7 +199,7 @@ fn note_missing_names(request: &GenerateRequest, output: &Output) {
     }
 }
 
-/// The directory of this host's CA, if `out` is the default and has none.
+/// The directory of this host's CA, if `out` is the default directory and has no CA.
 pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     let has_ca = |directory: &Path| directory.join("ca_key.pem").exists();
     if out != Path::new("certs") || has_ca(out) {
@@ -205,7 +208,8 @@ pub(crate) fn ca_elsewhere(out: &Path) -> Option<&'static str> {
     [".", CERTIFICATES].into_iter().find(|directory| has_ca(Path::new(directory)))
 }
 
-/// Whether a coordinator has made its CA here, and nobody has made an admin's certificate yet.
+/// Whether a coordinator has created its CA in `certs` or the working directory, and nobody has created an admin's certificate
+/// yet.
 pub(crate) fn awaits_admin() -> bool {
     ["certs", "."]
         .iter()
@@ -213,14 +217,14 @@ pub(crate) fn awaits_admin() -> bool {
         .any(|directory| has_only_coordinator(directory) && !directory.join("admin_cert.pem").exists())
 }
 
-/// Whether `directory` has a CA key and the certificate of the default coordinator, but none of the default worker.
+/// Whether `directory` has a CA key and the certificate of the default coordinator, but no certificate of the default worker.
 fn has_only_coordinator(directory: &Path) -> bool {
     let has = |file: &str| directory.join(file).exists();
     has("ca_key.pem") && has("coordinator_cert.pem") && !has("worker_cert.pem")
 }
 
-/// Changes default arguments so that they add to what a coordinator has made at its first start: its CA is used, and its
-/// certificate is kept unless `--force` or `--san` asks for a new one.
+/// Changes default arguments so that they add to the files that a coordinator has created at its first start: its CA is used, and
+/// its certificate is kept unless `--force` or `--san` requests a new one.
 fn adopt_coordinator_files(args: &mut GenerateArgs, output: &Output) {
     let has_default_nodes =
         args.nodes.iter().map(|node| format!("{}:{}", node.node, node.role_in(&args.out))).eq(DEFAULT_NODES);
@@ -237,20 +241,21 @@ fn adopt_coordinator_files(args: &mut GenerateArgs, output: &Output) {
 }
 
 /// Copies the worker's files from the working directory to where `config/worker.yaml` expects them.
-fn copy_worker(to: &Path, force: bool) -> anyhow::Result<Vec<PathBuf>> {
+fn copy_worker(destination: &Path, force: bool) -> anyhow::Result<Vec<PathBuf>> {
     const CA: &str = "ca_cert.pem";
     const FILES: [&str; 3] = [CA, "worker_cert.pem", "worker_key.pem"];
 
-    let has_same_ca = fs::read(to.join(CA)).ok() == Some(fs::read(CA)?);
+    let has_same_ca = fs::read(destination.join(CA)).ok() == Some(fs::read(CA)?);
+    // All files are checked first, so that a refusal leaves nothing half copied.
     for name in FILES {
         let may_replace = has_same_ca && (force || name == CA);
-        anyhow::ensure!(may_replace || !to.join(name).exists(), "it has another {name}");
+        anyhow::ensure!(may_replace || !destination.join(name).exists(), "it has another {name}");
     }
-    fs::create_dir_all(to)?;
+    fs::create_dir_all(destination)?;
     for name in FILES {
-        files::replace(&to.join(name), &fs::read_to_string(name)?, Some(&fs::metadata(name)?))?;
+        files::replace(&destination.join(name), &fs::read_to_string(name)?, Some(&fs::metadata(name)?))?;
     }
-    Ok(FILES.map(|name| to.join(name)).into())
+    Ok(FILES.map(|name| destination.join(name)).into())
 }
 
 /// Fails if only workers are requested, and the CA of this host is in another directory. Such workers are meant for the
@@ -273,7 +278,7 @@ fn refuse_second_ca(args: &GenerateArgs) -> Result<(), Failure> {
 }
 
 /// Prints the written files.
-pub(super) fn written(files: &[PathBuf], output: &Output) -> Result<(), Failure> {
+pub(super) fn print_written_files(files: &[PathBuf], output: &Output) -> Result<(), Failure> {
     let files: Vec<WrittenFile> = files.iter().map(|path| WrittenFile { path: path.clone() }).collect();
     output.changed(true).list("FileList", &files, |_| {
         let mut lines = Table::lines("");
@@ -285,7 +290,7 @@ pub(super) fn written(files: &[PathBuf], output: &Output) -> Result<(), Failure>
 }
 
 /// Adds the host of the endpoint: a node's certificate must include the name that its clients dial.
-fn reached_at(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
+fn with_endpoint_host(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
     if let Some(endpoint) = endpoint
         && !endpoint.is_plain()
         && let Some((host, _port)) = endpoint.authority().rsplit_once(':')
@@ -297,17 +302,18 @@ fn reached_at(mut sans: Vec<San>, endpoint: Option<&Endpoint>) -> Vec<San> {
     sans
 }
 
-/// The context of the cluster's admin. Its endpoint is the given one if that has TLS, or else the first `--san`. `is_new` says
+/// The context of the cluster's admin. Its endpoint is `endpoint` if that uses TLS, or else the first `--san`. `is_new_ca` says
 /// whether this run has created the CA.
-fn context(request: &GenerateRequest, endpoint: Option<&Endpoint>, is_new: bool) -> Option<Context> {
+fn admin_context(request: &GenerateRequest, endpoint: Option<&Endpoint>, is_new_ca: bool) -> Option<Context> {
     let cert = fs::read(request.out.join("admin_cert.pem")).ok()?;
     let admin = p2p_identity::inspect(&cert, UnixTime::now()).ok()?.into_iter().next()?;
     let cluster = admin.cluster_id?;
-    // When a node is added later, the known endpoint is kept: the new node is not running yet.
-    let is_known = !is_new && Contexts::load().is_ok_and(|contexts| contexts.find(cluster.as_str()).is_ok());
+    // When a node is added later, the saved endpoint is kept: the new node is not running yet.
+    let has_saved_context =
+        !is_new_ca && Contexts::load().is_ok_and(|contexts| contexts.find(cluster.as_str()).is_ok());
     let endpoint = match endpoint {
         Some(endpoint) if !endpoint.is_plain() => Some(endpoint.to_string()),
-        Some(_) | None if is_known => None,
+        Some(_) | None if has_saved_context => None,
         Some(_) | None => request.sans.first().map(|san| match san {
             San::Ip(ip) => SocketAddr::new(*ip, DEFAULT_PORT).to_string(),
             San::Dns(name) => format!("{name}:{DEFAULT_PORT}"),
@@ -316,6 +322,7 @@ fn context(request: &GenerateRequest, endpoint: Option<&Endpoint>, is_new: bool)
     Context::of_admin(cluster.as_str(), endpoint, &request.out)
 }
 
+/// Maps `error` to a failure with the fitting exit code.
 pub(super) fn failure(error: GenerateError) -> Failure {
     let message = error.to_string();
     match error {
@@ -342,16 +349,17 @@ mod tests {
         let read = |text: &str| text.parse::<NodeRole>().map(|spec| (spec.node.to_string(), spec.role));
         assert_eq!(read("api-1"), Ok(("api-1".to_owned(), None)));
         assert_eq!(read("c:coordinator"), Ok(("c".to_owned(), Some(Role::Coordinator))));
-        assert!(read("a:admin").is_err_and(|why| why.contains("coordinator or worker")));
-        assert!(read("A").is_err_and(|why| why.contains("lower-case")));
+        assert!(read("a:admin").is_err_and(|error| error.contains("coordinator or worker")));
+        assert!(read("A").is_err_and(|error| error.contains("lower-case")));
     }
 
     #[test]
     fn the_certificates_have_the_name_that_clients_will_dial() {
         let sans =
             |texts: &[&str]| texts.iter().map(|text| text.parse().expect("a name")).collect::<Vec<San>>();
-        let reached =
-            |endpoint: &str| reached_at(sans(&["a.example"]), Some(&endpoint.parse().expect("an endpoint")));
+        let reached = |endpoint: &str| {
+            with_endpoint_host(sans(&["a.example"]), Some(&endpoint.parse().expect("an endpoint")))
+        };
         assert_eq!(reached("[fd00::5]:9001"), sans(&["a.example", "fd00::5"]));
         assert_eq!(reached("a.example:9001"), sans(&["a.example"]));
         assert_eq!(reached("unix:/run/p2p/node.sock"), sans(&["a.example"]));

@@ -33,7 +33,7 @@ pub(crate) struct InspectArgs {
 }
 
 #[derive(Serialize)]
-struct Item {
+struct CertificateItem {
     file: PathBuf,
     #[serde(flatten)]
     info: CertificateInfo,
@@ -43,26 +43,26 @@ struct Item {
 pub(crate) fn run(args: &InspectArgs, output: &Output) -> Outcome {
     let mut items = Vec::new();
     for file in &args.files {
-        let found = p2p_identity::inspect(&read(file)?, UnixTime::now())
+        let certificates = p2p_identity::inspect(&read(file)?, UnixTime::now())
             .map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;
-        items.extend(found.into_iter().map(|info| Item { file: file.clone(), info }));
+        items.extend(certificates.into_iter().map(|info| CertificateItem { file: file.clone(), info }));
     }
     output.list("CertificateList", &items, |detail| table(&items, detail))?;
     Ok(Exit::Success)
 }
 
-fn table(items: &[Item], detail: Detail) -> Table {
+fn table(items: &[CertificateItem], detail: Detail) -> Table {
     let mut header = vec!["FILE", "HOLDER", "EXPIRES", "LEFT", "NAMES"];
     if detail == Detail::Wide {
         header.extend(["ISSUER", "SERVICES", "KEY", "VALID FROM", "SERIAL", "SHA256"]);
     }
     let mut table = Table::new(&header).yielding(&["EXPIRES"]);
-    for Item { file, info } in items {
+    for CertificateItem { file, info } in items {
         let mut row: Vec<Cell> = vec![
             file.display().to_string().into(),
             holder(info).into(),
             info.not_after.as_str().into(),
-            left(info),
+            days_left_cell(info),
             names(info).into(),
         ];
         if detail == Detail::Wide {
@@ -89,7 +89,7 @@ fn holder(info: &CertificateInfo) -> String {
     }
 }
 
-fn left(info: &CertificateInfo) -> Cell {
+fn days_left_cell(info: &CertificateInfo) -> Cell {
     if info.days_left < 0 {
         return Cell::new("expired", Tone::Bad);
     }
@@ -106,7 +106,7 @@ fn names(info: &CertificateInfo) -> String {
 mod tests {
     use super::*;
 
-    fn items() -> Vec<Item> {
+    fn items() -> Vec<CertificateItem> {
         let worker = CertificateInfo {
             subject: "CN=worker-1".into(),
             issuer: "CN=p2p-core cluster shop CA".into(),
@@ -136,8 +136,8 @@ mod tests {
             ..worker.clone()
         };
         vec![
-            Item { file: "worker-1_cert.pem".into(), info: worker },
-            Item { file: "ca_cert.pem".into(), info: ca },
+            CertificateItem { file: "worker-1_cert.pem".into(), info: worker },
+            CertificateItem { file: "ca_cert.pem".into(), info: ca },
         ]
     }
 

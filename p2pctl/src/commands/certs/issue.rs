@@ -1,8 +1,8 @@
 //! `p2pctl certs issue`
 
 use super::{
-    existing::{early_expiry, role_of_node, second_ca},
-    generate::{failure, written},
+    existing::{early_expiry_note, role_of_node, second_ca_warning},
+    generate::{failure, print_written_files},
 };
 use crate::{
     error::{Exit, Failure, Outcome},
@@ -49,10 +49,10 @@ pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
     }
     let request = AdminRequest { out, name: args.admin, days: args.days, force: args.force };
     let files = issue_admin(&request, UnixTime::now()).map_err(failure)?;
-    written(&files, output)?;
+    print_written_files(&files, output)?;
     let as_requested = || format!("The certificate expires in {}d; --days sets that.", request.days);
-    output.note(&early_expiry(&files, request.days).unwrap_or_else(as_requested));
-    if let Some(warning) = second_ca(&request.out) {
+    output.note(&early_expiry_note(&files, request.days).unwrap_or_else(as_requested));
+    if let Some(warning) = second_ca_warning(&request.out) {
         output.note(&warning);
     }
     Ok(Exit::Success)

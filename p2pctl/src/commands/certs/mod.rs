@@ -24,8 +24,8 @@ pub(crate) enum CertsCommand {
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     crate::files::read_pem(path).map_err(|error| {
         let message = format!("cannot read {}: {error}", path.display());
-        let missing = error.kind() == std::io::ErrorKind::NotFound;
-        if missing { Failure::not_found(message) } else { Failure::other(message) }
+        let is_missing = error.kind() == std::io::ErrorKind::NotFound;
+        if is_missing { Failure::not_found(message) } else { Failure::other(message) }
     })
 }
 

@@ -40,13 +40,13 @@ struct Verdict {
     file: PathBuf,
     valid: bool,
     spiffe_id: Option<String>,
-    /// The reason if it is not valid.
+    /// The reason if the certificate is not valid.
     reason: Option<String>,
 }
 
 /// Runs the verb.
 pub(crate) fn run(args: &VerifyArgs, output: &Output) -> Outcome {
-    // clap cannot require it, because it may be given before the verb, like other global options.
+    // clap cannot require --ca, because the flag may be given before the verb, like other global options.
     let ca = args
         .ca
         .as_deref()
@@ -80,9 +80,9 @@ fn key_beside(file: &Path) -> Option<PathBuf> {
 fn table(verdicts: &[Verdict]) -> Table {
     let mut table = Table::new(&["FILE", "VALID", "HOLDER OR REASON"]);
     for verdict in verdicts {
-        let (word, tone) = if verdict.valid { ("yes", Tone::Good) } else { ("no", Tone::Bad) };
+        let (label, tone) = if verdict.valid { ("yes", Tone::Good) } else { ("no", Tone::Bad) };
         let text = verdict.spiffe_id.as_deref().or(verdict.reason.as_deref()).unwrap_or_default();
-        table.row(vec![verdict.file.display().to_string().into(), Cell::new(word, tone), text.into()]);
+        table.row(vec![verdict.file.display().to_string().into(), Cell::new(label, tone), text.into()]);
     }
     table
 }

@@ -5,7 +5,7 @@ use crate::{
     commands::until_interrupted,
     error::{Exit, Failure, Outcome},
     output::{Output, table::Table},
-    session::{Lasting, Session},
+    session::{FailoverConnection, Session},
 };
 use clap::Args;
 use p2p_client::{CallError, Connection, Events};
@@ -18,8 +18,8 @@ const CHANGE_WIDTH: usize = 16;
 /// The width of the NODE column with --follow; longer ids shift the rest of their line.
 const NODE_WIDTH: usize = 16;
 
-/// The pause before events are requested from another node.
-const DELAY: Duration = Duration::from_millis(250);
+/// The delay before events are requested from another node.
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// Shows the membership changes that the connected node has seen, with the reason for each change
 ///
@@ -57,59 +57,62 @@ pub(crate) async fn run(args: &EventsArgs, session: &Session<'_>, output: &Outpu
         return until_interrupted(follow(session, output)).await;
     }
     let connection = session.connect().await?;
-    let all = session.response(kept(&connection)).await?;
+    let all = session.response(stored_events(&connection)).await?;
     output.list("EventList", &all, |_| table(&all))?;
     Ok(Exit::Success)
 }
 
-/// The events that the node has kept, oldest first.
-async fn kept(node: &Connection) -> Result<Vec<Evidence>, CallError> {
+/// The events that the node has stored, oldest first.
+async fn stored_events(node: &Connection) -> Result<Vec<Evidence>, CallError> {
     let follows = false;
     let mut events = node.events(follows).await?;
     let mut all = Vec::new();
     while let Some(event) = events.next().await? {
         match event.event {
             Some(Event::Evidence(evidence)) => all.push(evidence),
-            // Kept events are never missed; unknown kinds of a newer release are skipped.
+            // Stored events are never missed; unknown kinds of a newer release are skipped.
             Some(Event::Missed(_)) | None => {}
         }
     }
     Ok(all)
 }
 
-/// Prints kept and new events, from one node after another.
+/// Prints stored and new events. If the node stops, continues with another node.
 async fn follow(session: &Session<'_>, output: &Output) -> Result<!, Failure> {
-    let mut cluster = Lasting::open(session, output).await?;
-    let mut told = Printed::default();
+    let mut cluster = FailoverConnection::open(session, output).await?;
+    let mut printed = PrintedEvents::default();
     loop {
         let follows = true;
-        let (kept, events) =
-            cluster.ask(async |node| Ok((kept(node).await?, node.events(follows).await?))).await?;
-        for event in told.news(&kept) {
+        let (stored, events) =
+            cluster.retry(async |node| Ok((stored_events(node).await?, node.events(follows).await?))).await?;
+        for event in printed.unprinted(&stored) {
             print(event, output)?;
         }
-        kept.iter().for_each(|event| told.keep(event));
-        print_stream(events, &kept, &mut told, output).await?;
-        tokio::time::sleep(DELAY).await;
+        for event in &stored {
+            printed.record(event);
+        }
+        print_stream(events, &stored, &mut printed, output).await?;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// Prints new events until the stream ends. The stream first repeats the `kept` events, which are skipped.
+/// Prints new events until the stream ends. The stream first repeats the `stored` events, which are skipped.
 async fn print_stream(
     mut events: Events,
-    kept: &[Evidence],
-    told: &mut Printed,
+    stored: &[Evidence],
+    printed: &mut PrintedEvents,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut kept = kept.iter();
+    let mut stored = stored.iter();
     // The next request reports why the stream has ended.
     while let Ok(Some(event)) = events.next().await {
         match event.event {
-            // `any` advances the iterator, so each kept event is skipped once, and none after the first new event.
-            Some(Event::Evidence(event)) if kept.any(|known| *known == event) => {}
+            // `any` advances the iterator, so each stored event is skipped once. The first new event exhausts the iterator, so
+            // nothing is skipped after it.
+            Some(Event::Evidence(event)) if stored.any(|known| *known == event) => {}
             Some(Event::Evidence(event)) => {
                 print(&event, output)?;
-                told.keep(&event);
+                printed.record(&event);
             }
             Some(Event::Missed(missed)) => {
                 let text = format!("{missed} events were missed: this reader was too slow\n");
@@ -125,36 +128,36 @@ fn print(event: &Evidence, output: &Output) -> Result<(), Failure> {
     output.next("Event", event, |output| output.render(&line(event)))
 }
 
-/// What has been printed so far.
+/// The events that were printed so far, as far as needed to print none twice after a change of nodes.
 #[derive(Debug, Default)]
-struct Printed {
+struct PrintedEvents {
     last: Option<Evidence>,
     /// Each member's state after its last event, by node id.
     states: HashMap<String, MemberState>,
 }
 
-impl Printed {
+impl PrintedEvents {
     /// Records `event` as known to the user.
-    fn keep(&mut self, event: &Evidence) {
+    fn record(&mut self, event: &Evidence) {
         self.states.insert(event.node_id.clone(), event.to());
         self.last = Some(event.clone());
     }
 
-    /// Selects the kept events of a node that have not been printed.
-    fn news<'a>(&self, kept: &'a [Evidence]) -> Vec<&'a Evidence> {
-        let Some(last) = &self.last else { return kept.iter().collect() };
+    /// Selects the stored events of a node that have not been printed.
+    fn unprinted<'a>(&self, stored: &'a [Evidence]) -> Vec<&'a Evidence> {
+        let Some(last) = &self.last else { return stored.iter().collect() };
         // The same node as before: continue after the last event.
-        if let Some(end) = kept.iter().rposition(|event| event == last) {
-            return kept[end + 1..].iter().collect();
+        if let Some(end) = stored.iter().rposition(|event| event == last) {
+            return stored[end + 1..].iter().collect();
         }
         // Another node has seen the same changes at other times and for other reasons: print only members whose state differs.
         let newest: HashMap<&str, &Evidence> =
-            kept.iter().map(|event| (event.node_id.as_str(), event)).collect();
+            stored.iter().map(|event| (event.node_id.as_str(), event)).collect();
         let is_new = |event: &&Evidence| {
             std::ptr::eq(newest[event.node_id.as_str()], *event)
                 && self.states.get(&event.node_id) != Some(&event.to())
         };
-        kept.iter().filter(is_new).collect()
+        stored.iter().filter(is_new).collect()
     }
 }
 
@@ -221,23 +224,23 @@ TIME                      NODE      STATE             WHY
     }
 
     #[test]
-    fn of_what_the_next_node_has_kept_only_the_news_is_told() {
+    fn only_unprinted_events_of_the_next_node_are_printed() {
         use MemberState::{Alive, Down, Suspect};
         let at = |seconds, event| Evidence { at: Some(Timestamp { seconds, nanos: 0 }), ..event };
         let first = [at(1, event("w1", Alive, Suspect)), at(2, event("w1", Suspect, Down))];
-        let mut told = Printed::default();
-        assert_eq!(told.news(&first).len(), 2);
-        first.iter().for_each(|event| told.keep(event));
+        let mut printed = PrintedEvents::default();
+        assert_eq!(printed.unprinted(&first).len(), 2);
+        first.iter().for_each(|event| printed.record(event));
 
         // The same node again, with one new event.
         let again = [first.as_slice(), &[at(3, event("w2", Alive, Suspect))]].concat();
-        assert_eq!(told.news(&again), [&again[2]]);
+        assert_eq!(printed.unprinted(&again), [&again[2]]);
         // Another node, which saw w1 go down a little later, and the first node go down.
         let other = [
             at(2, event("w1", Alive, Suspect)),
             at(3, event("w1", Suspect, Down)),
             at(4, event("c1", Alive, Down)),
         ];
-        assert_eq!(told.news(&other), [&other[2]]);
+        assert_eq!(printed.unprinted(&other), [&other[2]]);
     }
 }

@@ -72,25 +72,25 @@ struct Evicted<'a> {
 pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let node = args.node.as_str();
     let will_prompt = !args.yes && std::io::stdin().is_terminal();
-    let effects = if will_prompt { effects(args, session, output).await } else { String::new() };
+    let effects = if will_prompt { describe_effects(args, session, output).await } else { String::new() };
     confirm(
         &format!("{effects}Evict {node}, with all that it has signed, until it is readmitted?"),
         args.yes,
     )?;
     let started = Instant::now();
     let evict = async |connection: &Connection| {
-        let kept = if args.keep_bans {
+        let bans = if args.keep_bans {
             let dry_run = false;
             connection.keep_bans(node, dry_run).await?
         } else {
             KeepBansResponse::default()
         };
-        let kept_bans = [kept.evicted, kept.reassigned].concat();
+        let kept_bans = [bans.evicted, bans.reassigned].concat();
         let receipt = connection.evict(node, args.unknown).await?;
         Ok((kept_bans, receipt))
     };
     let (kept_bans, receipt) = session.at_coordinator(output, evict).await?;
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     let body = Evicted {
         node_id: args.node.as_str(),
         already: receipt.already,
@@ -102,11 +102,12 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
         may_hold_root: receipt.may_hold_root,
         kept_bans: &kept_bans,
         others: OtherBans::of(receipt.ban_changes.clone()),
-        seconds: (took.as_secs_f64() * 1000.0).round() / 1000.0,
+        seconds: (elapsed.as_secs_f64() * 1000.0).round() / 1000.0,
     };
     output.changed(true).object("Eviction", &body, |_| {
-        let mut text =
-            sentence(node, &receipt, took) + &line("kept its bans of", &kept_bans, "") + &body.others.text();
+        let mut text = describe_eviction(node, &receipt, elapsed)
+            + &line("kept its bans of", &kept_bans, "")
+            + &body.others.text();
         if !body.others.readmitted.is_empty() || !body.others.former_holders.is_empty() {
             let unknown = if args.unknown { " --unknown" } else { "" };
             text += &format!("to keep them out, run `p2pctl cluster evict {node}{unknown} --keep-bans`\n");
@@ -117,7 +118,7 @@ pub(crate) async fn run(args: &EvictArgs, session: &Session<'_>, output: &Output
 }
 
 /// The lines before the prompt: who is banned with the node, and who may return.
-async fn effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> String {
+async fn describe_effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> String {
     let dry_run = true;
     let list = async |connection: &Connection| connection.keep_bans(args.node.as_str(), dry_run).await;
     let bans = session.at_coordinator(output, list).await.unwrap_or_default();
@@ -131,7 +132,7 @@ async fn effects(args: &EvictArgs, session: &Session<'_>, output: &Output) -> St
 }
 
 /// Describes how far the eviction is enforced, and what the admin still has to do.
-fn sentence(node: &str, receipt: &EvictResponse, took: Duration) -> String {
+fn describe_eviction(node: &str, receipt: &EvictResponse, elapsed: Duration) -> String {
     let plural = |count: u32| if count == 1 { "" } else { "s" };
     let mut text = format!(
         "evicted {node}{}: enforced on {} of {} node{} in {:.1} s, {} connection{} closed\n",
@@ -139,7 +140,7 @@ fn sentence(node: &str, receipt: &EvictResponse, took: Duration) -> String {
         receipt.enforced,
         receipt.nodes,
         plural(receipt.nodes),
-        took.as_secs_f64(),
+        elapsed.as_secs_f64(),
         receipt.connections_closed,
         plural(receipt.connections_closed),
     );
@@ -168,7 +169,7 @@ mod tests {
         let all =
             EvictResponse { nodes: 15, enforced: 15, connections_closed: 3, ..EvictResponse::default() };
         assert_eq!(
-            sentence("worker-3", &all, Duration::from_millis(210)),
+            describe_eviction("worker-3", &all, Duration::from_millis(210)),
             "evicted worker-3: enforced on 15 of 15 nodes in 0.2 s, 3 connections closed\n"
         );
         let some = EvictResponse {
@@ -182,7 +183,7 @@ mod tests {
             ban_changes: None,
         };
         assert_eq!(
-            sentence("w3", &some, Duration::from_secs(5)),
+            describe_eviction("w3", &some, Duration::from_secs(5)),
             "evicted w3 (already evicted): enforced on 1 of 2 nodes in 5.0 s, 1 connection closed\n\
              not confirmed by w1; they learn of it by gossip\n\
              also banned, because it vouched for them: w4, w5; stop their nodes now, since one that has missed the eviction still admits \

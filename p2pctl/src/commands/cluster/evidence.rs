@@ -9,12 +9,12 @@ pub(super) fn time(evidence: &Evidence) -> String {
     evidence.at.as_ref().map(|at| format!("{at}")).unwrap_or_default()
 }
 
-/// `alive -> suspect`, or the state alone if it did not change; padded to `width`.
+/// `alive -> suspect`, or only the state if it did not change; padded to `width`.
 pub(super) fn change(evidence: &Evidence, width: usize) -> Cell {
     Cell::new(format!("{:<width$}", change_word(evidence)), tone(evidence.to()))
 }
 
-/// `alive -> suspect`, or the state alone if it did not change.
+/// `alive -> suspect`, or only the state if it did not change.
 pub(crate) fn change_word(evidence: &Evidence) -> String {
     let from = evidence.from();
     let to = evidence.to();

@@ -18,10 +18,10 @@ use p2p_types::unix::{relative, unix_now};
 const KIND: &str = "NodeList";
 
 /// The number of service names shown without `-o wide`.
-const SERVICES_SHOWN: usize = 2;
+const SERVICES_LISTED_MAX: usize = 2;
 
-/// A certificate with fewer seconds left is shown as a warning. Nodes renew those from join tokens ten days before they
-/// expire.
+/// A certificate with fewer seconds left is shown as a warning. A node that has joined with a token renews its certificate ten
+/// days before the expiry.
 pub(crate) const EXPIRES_SOON: i64 = 7 * 86_400;
 
 /// Lists the members of the cluster, as the connected node sees them
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &NodesArgs, session: &Session<'_>, output: &Output
 }
 
 impl Watched for Vec<NodeInfo> {
-    async fn ask(connection: &Connection) -> Result<Self, CallError> {
+    async fn fetch(connection: &Connection) -> Result<Self, CallError> {
         connection.list_nodes().await
     }
 
@@ -64,7 +64,7 @@ impl Watched for Vec<NodeInfo> {
         self.into_iter().map(|node| NodeInfo { rtt_ms: None, ..node }).collect()
     }
 
-    fn show(&self, output: &Output) -> Result<(), Failure> {
+    fn print(&self, output: &Output) -> Result<(), Failure> {
         output.next_list(KIND, self, |detail| table(self, detail, unix_now()))
     }
 }
@@ -115,17 +115,18 @@ pub(crate) fn tone(state: MemberState) -> Tone {
 
 /// The remaining validity of the certificate.
 fn expiry(node: &NodeInfo, now: i64) -> Cell {
-    let left = node.cert_expires_at.as_ref().map(|end| end.seconds.saturating_sub(now));
-    let tone = match left {
+    let seconds_left = node.cert_expires_at.as_ref().map(|end| end.seconds.saturating_sub(now));
+    let tone = match seconds_left {
         Some(..=0) => Tone::Bad,
         Some(1..=EXPIRES_SOON) => Tone::Warn,
         Some(_) | None => Tone::Plain,
     };
     let text = relative(node.cert_expires_at.as_ref(), now);
-    Cell::new(if left.is_some_and(|left| left <= 0) { format!("expired {text}") } else { text }, tone)
+    let has_expired = seconds_left.is_some_and(|seconds| seconds <= 0);
+    Cell::new(if has_expired { format!("expired {text}") } else { text }, tone)
 }
 
-/// The ADDRESS column: how the answering node reaches `node`, directly or through relays.
+/// The ADDRESS column: how the connected node reaches `node`, directly or through relays.
 fn addresses(node: &NodeInfo, detail: Detail) -> String {
     let addresses = match detail {
         Detail::Normal => node.addresses.first().cloned().unwrap_or_default(),
@@ -146,11 +147,11 @@ fn addresses(node: &NodeInfo, detail: Detail) -> String {
 
 fn services(node: &NodeInfo, detail: Detail) -> String {
     let hidden = match detail {
-        Detail::Normal => node.services.len().saturating_sub(SERVICES_SHOWN),
+        Detail::Normal => node.services.len().saturating_sub(SERVICES_LISTED_MAX),
         Detail::Wide => 0,
     };
-    let shown = node.services[..node.services.len() - hidden].join(",");
-    if hidden > 0 { format!("{shown} +{hidden}") } else { shown }
+    let listed = node.services[..node.services.len() - hidden].join(",");
+    if hidden > 0 { format!("{listed} +{hidden}") } else { listed }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use p2p_proto::v1::BanChanges;
 use serde::Serialize;
 
-/// A line that lists `nodes` between two texts; nothing if there are none.
+/// A line that lists `nodes` between two texts; empty if there are no nodes.
 pub(crate) fn line(before: &str, nodes: &[String], after: &str) -> String {
     if nodes.is_empty() { String::new() } else { format!("{before} {}{after}\n", nodes.join(", ")) }
 }
@@ -12,7 +12,7 @@ pub(crate) fn unconfirmed(missing: &[String]) -> String {
     line("not confirmed by", missing, "; they learn of it by gossip")
 }
 
-/// How a coordinator's eviction or readmission has changed the bans of others.
+/// How a coordinator's eviction or readmission has changed the bans of other nodes.
 #[derive(Serialize)]
 pub(super) struct OtherBans {
     pub(super) readmitted: Vec<String>,

@@ -60,13 +60,13 @@ pub(crate) async fn run(args: &StatusArgs, session: &Session<'_>, output: &Outpu
         return watch::<Report>(session, output).await;
     }
     let connection = session.connect().await?;
-    let report = session.response(Report::ask(&connection)).await?;
+    let report = session.response(Report::fetch(&connection)).await?;
     output.object(KIND, &report, |output| output.render(&table(&report)))?;
     Ok(if report.degraded { Exit::Degraded } else { Exit::Success })
 }
 
 impl Watched for Report {
-    async fn ask(connection: &Connection) -> Result<Self, CallError> {
+    async fn fetch(connection: &Connection) -> Result<Self, CallError> {
         let all_services = "";
         let (stats, not_examined) = match connection.stats(all_services).await {
             Ok(stats) => (stats, None),
@@ -75,7 +75,7 @@ impl Watched for Report {
             }
             Err(error) => (Stats::default(), Some(error.to_string())),
         };
-        // The status is requested second, because members may change while the statistics wait for a silent one.
+        // The status is requested second, because members may change while the statistics wait for an unresponsive member.
         let status = connection.cluster_status().await?;
         Ok(Self {
             degraded: stats::is_degraded(&status, Some(&stats)),
@@ -88,16 +88,16 @@ impl Watched for Report {
     }
 
     fn without_volatile(mut self) -> Self {
-        // The count of a large cluster differs each time.
+        // In a large cluster the number differs at each poll, so only whether any member is missing is compared.
         self.missing_members = self.missing_members.min(1);
-        for found in &mut self.findings {
-            found.what.clear();
-            found.summary.clear();
+        for finding in &mut self.findings {
+            finding.what.clear();
+            finding.summary.clear();
         }
         self
     }
 
-    fn show(&self, output: &Output) -> Result<(), Failure> {
+    fn print(&self, output: &Output) -> Result<(), Failure> {
         output.next(KIND, self, |output| output.render(&table(self)))
     }
 }
@@ -105,10 +105,10 @@ impl Watched for Report {
 fn table(report: &Report) -> Table {
     let Report { status, findings, degraded, missing_members, services_examined, not_examined } = report;
     let mut lines = Table::lines("");
-    let (word, tone) = stats::verdict(*degraded, *services_examined);
+    let (label, tone) = stats::verdict(*degraded, *services_examined);
     let ClusterStatus { alive, suspect, down, left, .. } = status;
     lines.row(vec!["cluster".into(), status.cluster_id.as_str().into()]);
-    lines.row(vec!["status".into(), Cell::new(word, tone)]);
+    lines.row(vec!["status".into(), Cell::new(label, tone)]);
     lines.row(vec![
         "members".into(),
         format!("{alive} alive, {suspect} suspect, {down} down, {left} left").into(),
@@ -120,17 +120,17 @@ fn table(report: &Report) -> Table {
         lines.row(vec!["problem".into(), Cell::new(problem.as_str(), Tone::Warn)]);
     }
     // A finding that repeats one of the problems above is left out.
-    for found in findings {
-        let is_own_problem = found.subject == status.node_id && status.problems.contains(&found.what);
-        if !is_own_problem && !status.problems.contains(&found.summary) {
-            lines.row(vec!["finding".into(), Cell::new(found.summary.as_str(), Tone::Warn)]);
+    for finding in findings {
+        let is_own_problem = finding.subject == status.node_id && status.problems.contains(&finding.what);
+        if !is_own_problem && !status.problems.contains(&finding.summary) {
+            lines.row(vec!["finding".into(), Cell::new(finding.summary.as_str(), Tone::Warn)]);
         }
     }
     if let Some(gap) = stats::gap(*missing_members) {
         lines.row(vec!["missing".into(), gap.into()]);
     }
-    if let Some(why) = not_examined {
-        lines.row(vec!["missing".into(), format!("services were not examined: {why}").into()]);
+    if let Some(reason) = not_examined {
+        lines.row(vec!["missing".into(), format!("services were not examined: {reason}").into()]);
     }
     lines
 }

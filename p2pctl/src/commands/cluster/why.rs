@@ -33,45 +33,54 @@ pub(crate) struct WhyArgs {
 /// Runs the verb.
 pub(crate) async fn run(args: &WhyArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
-    let why = session.lookup("p2pctl cluster nodes", connection.why(args.node.as_str())).await?;
-    output.object("Why", &why, |output| text(&why, output, unix_now()))?;
-    // Whoever may ask why need not be allowed to list nodes.
-    if let Some(witness) = witness(&why)
+    let explanation = session.lookup("p2pctl cluster nodes", connection.why(args.node.as_str())).await?;
+    output.object("Why", &explanation, |output| text(&explanation, output, unix_now()))?;
+    // A caller who may run this command need not be allowed to list nodes, so a failure only omits the note.
+    if let Some(reporter) = reporter_of(&explanation)
         && let Ok(nodes) = session.response(connection.list_nodes()).await
-        && let Some(node) = nodes.iter().find(|node| node.node_id == witness)
+        && let Some(node) = nodes.iter().find(|node| node.node_id == reporter)
         && let (MemberState::Alive, Some(address)) = (node.state(), node.addresses.first())
     {
-        let asked = format!("p2pctl --endpoint {address} cluster why {}", args.node);
-        output.note(&format!("{witness} reported it. To see what it knows: {asked}"));
+        let command = format!("p2pctl --endpoint {address} cluster why {}", args.node);
+        output.note(&format!("{reporter} reported it. To see what it knows: {command}"));
     }
     Ok(Exit::Success)
 }
 
-/// The node that reported the member as suspect or down, unless the answering node has found evidence of its own since.
-fn witness(why: &WhyResponse) -> Option<&str> {
-    let doubted = |evidence: &&Evidence| matches!(evidence.to(), MemberState::Suspect | MemberState::Down);
-    // "ran_out" says only that a suspicion was not refuted in time, so the evidence before it decides.
-    let heard = why.evidence.iter().rev().take_while(doubted).find(|evidence| evidence.kind != "ran_out")?;
-    if heard.kind == "rumour" { Some(heard.by.as_str()) } else { None }
+/// The node that reported the member as suspect or down, unless the connected node has found evidence of its own since.
+fn reporter_of(explanation: &WhyResponse) -> Option<&str> {
+    let is_suspect_or_down =
+        |evidence: &&Evidence| matches!(evidence.to(), MemberState::Suspect | MemberState::Down);
+    // "ran_out" means only that a suspicion was not refuted in time, so the evidence before it decides.
+    let latest = explanation
+        .evidence
+        .iter()
+        .rev()
+        .take_while(is_suspect_or_down)
+        .find(|evidence| evidence.kind != "ran_out")?;
+    if latest.kind == "rumour" { Some(latest.by.as_str()) } else { None }
 }
 
-fn text(why: &WhyResponse, output: &Output, now: i64) -> String {
-    let state = if why.evicted { "evicted" } else { why.state().as_str() };
-    let since = why.since.as_ref().map(ToString::to_string).unwrap_or_default();
-    let ago = relative(why.since.as_ref(), now);
-    let summary = format!("{}: {state} since {since} ({ago}), according to {}\n", why.node_id, why.seen_by);
-    let path = match (why.via.join(", ").as_str(), why.outbound_only) {
+fn text(explanation: &WhyResponse, output: &Output, now: i64) -> String {
+    let state = if explanation.evicted { "evicted" } else { explanation.state().as_str() };
+    let since = explanation.since.as_ref().map(ToString::to_string).unwrap_or_default();
+    let ago = relative(explanation.since.as_ref(), now);
+    let summary = format!(
+        "{}: {state} since {since} ({ago}), according to {}\n",
+        explanation.node_id, explanation.seen_by
+    );
+    let reachability = match (explanation.via.join(", ").as_str(), explanation.outbound_only) {
         ("", false) => String::new(),
-        ("", true) if !why.local_address.is_empty() => {
-            format!("It is outbound-only, and reached directly at {}.\n", why.local_address)
+        ("", true) if !explanation.local_address.is_empty() => {
+            format!("It is outbound-only, and reached directly at {}.\n", explanation.local_address)
         }
         ("", true) => "It is outbound-only, and connected to no relay.\n".to_owned(),
         (via, true) => format!("It is outbound-only, and reached via {via}.\n"),
         (via, false) => format!("There is no direct connection to it; it is reached via {via}.\n"),
     };
-    let summary = printable(&(summary + &path));
-    if why.evidence.is_empty() {
-        let reason = if why.node_id == why.seen_by {
+    let summary = printable(&(summary + &reachability));
+    if explanation.evidence.is_empty() {
+        let reason = if explanation.node_id == explanation.seen_by {
             "This is the answering node itself; ask another node about it."
         } else {
             "There is no evidence about it."
@@ -79,7 +88,7 @@ fn text(why: &WhyResponse, output: &Output, now: i64) -> String {
         return format!("{summary}{reason}\n");
     }
     let mut table = Table::new(&["TIME", "AGO", "STATE", "WHY"]).yielding(&["TIME"]);
-    for evidence in &why.evidence {
+    for evidence in &explanation.evidence {
         table.row(vec![
             time(evidence).into(),
             relative(evidence.at.as_ref(), now).into(),
@@ -110,7 +119,7 @@ mod tests {
             reason: reason.into(),
             ..Evidence::default()
         };
-        let why = WhyResponse {
+        let explanation = WhyResponse {
             node_id: "worker-3".into(),
             state: MemberState::Down.into(),
             since: at(1_004),
@@ -125,7 +134,7 @@ mod tests {
         };
         let output = Output::new(Format::Table);
         assert_eq!(
-            text(&why, &output, 1_010),
+            text(&explanation, &output, 1_010),
             "\
 worker-3: down since 1970-01-01T00:16:44.250Z (6s ago), according to coordinator-1
 
@@ -157,14 +166,14 @@ TIME                      AGO     STATE             WHY
             (vec![joined], None),
             (vec![], None),
         ] {
-            let why = WhyResponse { evidence: heard, ..WhyResponse::default() };
-            assert_eq!(witness(&why), named, "{why:?}");
+            let explanation = WhyResponse { evidence: heard, ..WhyResponse::default() };
+            assert_eq!(reporter_of(&explanation), named, "{explanation:?}");
         }
     }
 
     #[test]
-    fn a_node_says_of_itself_that_others_must_be_asked() {
-        let why = WhyResponse {
+    fn a_node_refers_to_other_nodes_for_its_own_state() {
+        let explanation = WhyResponse {
             node_id: "w1".into(),
             seen_by: "w1".into(),
             state: MemberState::Alive.into(),
@@ -172,7 +181,7 @@ TIME                      AGO     STATE             WHY
             ..WhyResponse::default()
         };
         assert_eq!(
-            text(&why, &Output::new(Format::Table), 5),
+            text(&explanation, &Output::new(Format::Table), 5),
             "w1: alive since 1970-01-01T00:00:05.250Z (0s ago), according to w1\n\
              This is the answering node itself; ask another node about it.\n"
         );

@@ -30,9 +30,9 @@ pub(crate) struct ShowDefaultsArgs {
 }
 
 #[derive(Serialize)]
-struct Explained {
+struct KeyExplanation {
     key: &'static str,
-    /// Null if the node determines it at start, which `meaning` then explains.
+    /// Null if the node determines the default at start, which `meaning` then explains.
     default: Value,
     expected: &'static str,
     meaning: &'static str,
@@ -41,22 +41,22 @@ struct Explained {
 
 /// Runs the verb.
 pub(super) fn run(args: &ShowDefaultsArgs, output: &Output) -> Outcome {
-    let chosen: Vec<&'static Key> = match args.keys.as_slice() {
+    let selected: Vec<&'static Key> = match args.keys.as_slice() {
         [] => p2p_config::keys().iter().collect(),
         names => names.iter().map(|name| key(name)).collect::<Result<_, _>>()?,
     };
-    let explained = |key: &&'static Key| Explained {
+    let explain = |key: &&'static Key| KeyExplanation {
         key: key.name,
         default: default_of(key),
         expected: key.expected,
         meaning: key.doc,
-        takes_effect: effect::word(key.takes_effect),
+        takes_effect: effect::label(key.takes_effect),
     };
-    let items: Vec<Explained> = chosen.iter().map(explained).collect();
+    let items: Vec<KeyExplanation> = selected.iter().map(explain).collect();
     if output.format().is_structured() {
         output.list("KeyList", &items, |_| crate::output::table::Table::default())?;
     } else {
-        let text: Vec<String> = chosen.iter().map(|key| commented(key)).collect();
+        let text: Vec<String> = selected.iter().map(|key| commented(key)).collect();
         output.data(&text.join("\n"))?;
     }
     Ok(Exit::Success)

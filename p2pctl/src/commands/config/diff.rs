@@ -38,7 +38,7 @@ pub(crate) struct DiffArgs {
 struct Difference {
     key: &'static str,
     value: Value,
-    /// Null if the node determines it at start.
+    /// Null if the node determines the default at start.
     default: Value,
 }
 
@@ -52,14 +52,15 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
     let differences = differences(&entries);
     output.list("ConfigDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "DEFAULT"]);
-        for one in &differences {
-            let default = if one.default.is_null() { String::new() } else { render::shown(&one.default) };
-            table.row(vec![one.key.into(), render::shown(&one.value).into(), default.into()]);
+        for difference in &differences {
+            let default =
+                if difference.default.is_null() { String::new() } else { render::shown(&difference.default) };
+            table.row(vec![difference.key.into(), render::shown(&difference.value).into(), default.into()]);
         }
         table
     })?;
-    for (name, _) in entries.iter().filter(|(name, _)| p2p_config::keys().iter().all(|key| key.name != name))
-    {
+    let is_unknown = |name: &String| p2p_config::keys().iter().all(|key| key.name != name);
+    for (name, _) in entries.iter().filter(|(name, _)| is_unknown(name)) {
         let name = p2p_types::redact::Redacted::new(name);
         let argument = crate::output::quoted(&name.to_string());
         output.note(&format!(
@@ -79,16 +80,18 @@ fn differences(entries: &[(String, Value)]) -> Vec<Difference> {
             continue;
         };
         let default = default_of(key);
-        if *value != default && !is_same_time(key, value, &default) {
+        if *value != default && !is_same_duration(key, value, &default) {
             differences.push(Difference { key: key.name, value: render::redacted(value), default });
         }
     }
     differences
 }
 
-/// Whether both are the same duration, like 10 and "10s".
-fn is_same_time(key: &Key, one: &Value, other: &Value) -> bool {
-    let time = |value: &Value| -> Option<Duration> { parse_duration(&render::shown(value)).ok() };
-    let is_time = other.is_string() && key.is_duration();
-    is_time && time(one).is_some() && time(one) == time(other)
+/// Whether `value` and `default` are the same duration, like 10 and "10s".
+fn is_same_duration(key: &Key, value: &Value, default: &Value) -> bool {
+    if !default.is_string() || !key.is_duration() {
+        return false;
+    }
+    let duration = |value: &Value| -> Option<Duration> { parse_duration(&render::shown(value)).ok() };
+    duration(value).is_some() && duration(value) == duration(default)
 }

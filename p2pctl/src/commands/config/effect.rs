@@ -2,8 +2,8 @@
 
 use p2p_config::TakesEffect;
 
-/// The word in structured output.
-pub(super) fn word(effect: TakesEffect) -> &'static str {
+/// The label in structured output.
+pub(super) fn label(effect: TakesEffect) -> &'static str {
     match effect {
         TakesEffect::AtReload => "at_reload",
         TakesEffect::AtStart => "at_start",
@@ -18,8 +18,8 @@ pub(crate) fn when(effect: TakesEffect) -> &'static str {
     }
 }
 
-/// What to do after a value was changed.
-pub(super) fn sentence(effect: TakesEffect) -> &'static str {
+/// The advice on how to apply a changed value.
+pub(super) fn advice(effect: TakesEffect) -> &'static str {
     match effect {
         TakesEffect::AtReload => {
             "reload the running node to apply the change (`p2pctl config reload`, or SIGHUP)"

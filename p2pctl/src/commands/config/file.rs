@@ -11,7 +11,7 @@ use std::{
     path::PathBuf,
 };
 
-/// The most bytes read. It exceeds the node's own limit, whose check reports files that are too large.
+/// The most bytes read. This exceeds the node's own limit, so that the node's check can report a file that is too large.
 const MAX_LEN: u64 = 2 * 1024 * 1024;
 
 /// The option that selects the file.
@@ -44,7 +44,7 @@ impl FileOption {
                 Failure::not_found(message)
                     .hint("Set the file with --file or P2P_CONFIG, or create one with `p2pctl config init`")
             } else {
-                denied(Failure::other(message), &error)
+                with_permission_hint(Failure::other(message), &error)
             });
         }
         let text = String::from_utf8(as_utf8(bytes)).map_err(|error| {
@@ -54,12 +54,15 @@ impl FileOption {
         Ok(ConfigFile { path, text, lock: None })
     }
 
-    /// Reads the file to change it, which locks it against other p2pctl processes.
+    /// Reads the file for a change, and locks it against other p2pctl processes.
     pub(crate) fn read_to_change(&self) -> Result<ConfigFile, Failure> {
-        // Reading a missing file reports the error.
+        // A missing file cannot be locked, and `read` reports that it is missing.
         let Ok(target) = fs::canonicalize(&self.file) else { return self.read() };
         let lock = files::lock(&target).map_err(|error| {
-            denied(Failure::other(format!("cannot change {}: {error}", self.file.display())), &error)
+            with_permission_hint(
+                Failure::other(format!("cannot change {}: {error}", self.file.display())),
+                &error,
+            )
         })?;
         Ok(ConfigFile { lock: Some(lock), ..self.read()? })
     }
@@ -71,9 +74,13 @@ fn as_utf8(bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Adds advice to the failure if permission was denied.
-fn denied(failure: Failure, error: &io::Error) -> Failure {
-    let denied = error.kind() == io::ErrorKind::PermissionDenied;
-    if denied { failure.hint("Run this as a user with permission, such as root with sudo") } else { failure }
+fn with_permission_hint(failure: Failure, error: &io::Error) -> Failure {
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    if is_denied {
+        failure.hint("Run this as a user with permission, such as root with sudo")
+    } else {
+        failure
+    }
 }
 
 impl ConfigFile {
@@ -91,7 +98,7 @@ impl ConfigFile {
     pub(crate) fn replace(&self, text: &str) -> Result<(), Failure> {
         debug_assert!(self.lock.is_some(), "read_to_change comes before replace");
         let failed = |error: &io::Error| {
-            denied(Failure::other(format!("cannot write {}: {error}", self.name())), error)
+            with_permission_hint(Failure::other(format!("cannot write {}: {error}", self.name())), error)
         };
         let target = fs::canonicalize(&self.path).map_err(|error| failed(&error))?;
         let metadata = fs::metadata(&target).map_err(|error| failed(&error))?;

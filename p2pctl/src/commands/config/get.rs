@@ -38,27 +38,27 @@ pub(crate) struct GetArgs {
 struct Setting {
     key: &'static str,
     value: Value,
-    /// Whether the file sets it; otherwise, the value is the default.
+    /// Whether the file sets the key; otherwise, the value is the default.
     set: bool,
 }
 
 /// Runs the verb.
 pub(super) fn run(args: &GetArgs, output: &Output) -> Outcome {
     // An unknown key is reported before a missing file.
-    let wanted = args.name.as_deref().map(key).transpose()?;
+    let requested_key = args.name.as_deref().map(key).transpose()?;
     let entries = entries(&args.file.read()?)?;
     let setting = |key: &'static p2p_config::Key| {
-        let given = entries.iter().find(|(name, value)| name == key.name && !value.is_null());
-        let value = given.map_or_else(|| default_of(key), |(_, value)| value.clone());
-        Setting { key: key.name, value, set: given.is_some() }
+        let entry = entries.iter().find(|(name, value)| name == key.name && !value.is_null());
+        let value = entry.map_or_else(|| default_of(key), |(_, value)| value.clone());
+        Setting { key: key.name, value, set: entry.is_some() }
     };
-    if let Some(key) = wanted {
+    if let Some(key) = requested_key {
         let value = setting(key).value;
         if render::redacted(&value) != value {
             output.prepare_for_secret()?;
         }
     }
-    match wanted {
+    match requested_key {
         Some(key) => output.object("Setting", &setting(key), |_| {
             let value = setting(key).value;
             if value.is_null() { "\n".to_owned() } else { render::shown(&value) + "\n" }

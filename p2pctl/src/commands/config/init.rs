@@ -19,8 +19,8 @@ use std::{
     str::FromStr,
 };
 
-/// The number of attempts to answer a question.
-const TRIES: usize = 3;
+/// The number of attempts that the user has at each prompt.
+const PROMPT_ATTEMPTS: usize = 3;
 
 /// Creates the configuration file of a new node
 ///
@@ -85,7 +85,7 @@ struct Address(String);
 impl FromStr for Address {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let address = text.parse::<SeedAddress>().map_err(|why| format!("{why}; write HOST:PORT"))?;
+        let address = text.parse::<SeedAddress>().map_err(|error| format!("{error}; write HOST:PORT"))?;
         drop(address);
         Ok(Self(text.to_owned()))
     }
@@ -103,8 +103,8 @@ pub(super) fn run(args: &InitArgs, output: &Output) -> Outcome {
         return Err(Failure::other(format!("{} already exists", path.display()))
             .hint("Change it with `p2pctl config set`, or choose another file with --file"));
     }
-    let answers = Answers::of(args)?;
-    let text = answers.file(args)?;
+    let settings = RequiredSettings::of(args)?;
+    let text = settings.file(args)?;
     if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
         fs::create_dir_all(directory)
             .map_err(|error| Failure::other(format!("cannot create {}: {error}", directory.display())))?;
@@ -112,56 +112,59 @@ pub(super) fn run(args: &InitArgs, output: &Output) -> Outcome {
     files::create(path, &text)
         .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
     output.changed(true).object("File", &WrittenFile { path }, |_| format!("{}\n", path.display()))?;
-    output.note(&answers.next(args));
+    output.note(&settings.next_step(args));
     Ok(Exit::Success)
 }
 
 /// The required settings, from flags or prompts.
 #[derive(Debug)]
-struct Answers {
+struct RequiredSettings {
     role: NodeRole,
     node_id: NodeId,
     addresses: Vec<Address>,
 }
 
-impl Answers {
-    /// Takes the answers from the flags, and asks for missing ones if there is a terminal.
+impl RequiredSettings {
+    /// Takes the settings from the flags, and prompts for missing settings if there is a terminal.
     fn of(args: &InitArgs) -> Result<Self, Failure> {
-        let terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
-        let mut asking = terminal.then(|| Asking { input: io::stdin().lock(), output: io::stderr() });
+        let has_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
+        let mut prompter = has_terminal.then(|| Prompter { input: io::stdin().lock(), output: io::stderr() });
         // The node's default for its own name.
-        let host = Config::from_yaml("", "").ok().map(|config| config.node_id);
-        Self::from(args, asking.as_mut(), host)
+        let host_name = Config::from_yaml("", "").ok().map(|config| config.node_id);
+        Self::from(args, prompter.as_mut(), host_name)
     }
 
-    /// Takes each answer from its flag, or else from `asking`, which is `None` without a terminal. `host` is the default name.
+    /// Takes each setting from its flag, or else from `prompter`, which is `None` without a terminal. `host_name` is the default
+    /// name.
     fn from(
         args: &InitArgs,
-        mut asking: Option<&mut Asking<impl BufRead, impl Write>>,
-        host: Option<NodeId>,
+        mut prompter: Option<&mut Prompter<impl BufRead, impl Write>>,
+        host_name: Option<NodeId>,
     ) -> Result<Self, Failure> {
-        let role = match (args.role, &mut asking) {
+        let role = match (args.role, &mut prompter) {
             (Some(role), _) => role,
-            (None, Some(asking)) => asking.ask("Coordinator or worker?", Some("worker"))?,
+            (None, Some(prompter)) => prompter.prompt("Coordinator or worker?", Some("worker"))?,
             (None, None) => {
                 return Err(Failure::usage("--role is missing").hint("Pass --role coordinator or worker"));
             }
         };
-        let node_id = match (&args.node_id, &mut asking, host) {
+        let node_id = match (&args.node_id, &mut prompter, host_name) {
             (Some(id), _, _) => id.clone(),
-            (None, Some(asking), host) => asking.ask("Node name?", host.as_ref().map(NodeId::as_str))?,
-            (None, None, Some(host)) => host,
+            (None, Some(prompter), host_name) => {
+                prompter.prompt("Node name?", host_name.as_ref().map(NodeId::as_str))?
+            }
+            (None, None, Some(host_name)) => host_name,
             (None, None, None) => {
                 return Err(Failure::usage("--node-id is missing, and the host name is not a valid node id"));
             }
         };
         let mut addresses = args.coordinator_addresses.clone();
         if role == NodeRole::Worker && addresses.is_empty() {
-            let Some(asking) = asking else {
+            let Some(prompter) = prompter else {
                 let failure = Failure::usage("--coordinator-address is missing");
                 return Err(failure.hint("A worker needs the HOST:PORT of any node of its cluster"));
             };
-            addresses = vec![asking.ask("Address of any node of the cluster, as HOST:PORT?", None)?];
+            addresses = vec![prompter.prompt("Address of any node of the cluster, as HOST:PORT?", None)?];
         }
         Ok(Self { role, node_id, addresses })
     }
@@ -199,8 +202,8 @@ impl Answers {
         })
     }
 
-    /// What to do next.
-    fn next(&self, args: &InitArgs) -> String {
+    /// The advice on how to start the node.
+    fn next_step(&self, args: &InitArgs) -> String {
         let file = crate::output::quoted_path(&args.file.file);
         match self.role {
             NodeRole::Coordinator => format!(
@@ -217,27 +220,33 @@ impl Answers {
 }
 
 /// Prompts on a terminal.
-struct Asking<I, O> {
+struct Prompter<I, O> {
     input: I,
     output: O,
 }
 
-impl<I: BufRead, O: Write> Asking<I, O> {
-    /// Asks until the answer is valid; an empty answer means `default`.
-    fn ask<T: FromStr<Err: Display>>(&mut self, question: &str, default: Option<&str>) -> Result<T, Failure> {
+impl<I: BufRead, O: Write> Prompter<I, O> {
+    /// Prompts until the input is valid; empty input means `default`.
+    fn prompt<T: FromStr<Err: Display>>(
+        &mut self,
+        question: &str,
+        default: Option<&str>,
+    ) -> Result<T, Failure> {
         let failed = |error: io::Error| Failure::other(format!("cannot ask on the terminal: {error}"));
-        for _ in 0..TRIES {
-            let shown = default.map(|default| format!(" [{default}]")).unwrap_or_default();
-            write!(self.output, "{question}{shown} ").and_then(|()| self.output.flush()).map_err(failed)?;
+        for _ in 0..PROMPT_ATTEMPTS {
+            let default_hint = default.map(|default| format!(" [{default}]")).unwrap_or_default();
+            write!(self.output, "{question}{default_hint} ")
+                .and_then(|()| self.output.flush())
+                .map_err(failed)?;
             let mut line = String::new();
             if self.input.read_line(&mut line).map_err(failed)? == 0 {
                 break;
             }
             let typed = line.trim();
-            let answer = if typed.is_empty() { default.unwrap_or_default() } else { typed };
-            match answer.parse() {
-                Ok(answer) => return Ok(answer),
-                Err(why) => writeln!(self.output, "{why}").map_err(failed)?,
+            let input_text = if typed.is_empty() { default.unwrap_or_default() } else { typed };
+            match input_text.parse() {
+                Ok(value) => return Ok(value),
+                Err(error) => writeln!(self.output, "{error}").map_err(failed)?,
             }
         }
         Err(Failure::usage("no valid answer")
@@ -260,36 +269,37 @@ mod tests {
         Line::try_parse_from(std::iter::once("init").chain(line.split_whitespace())).expect("parses").args
     }
 
-    fn answers(line: &str, typed: &str) -> (Result<Answers, Failure>, String) {
-        let mut asking = Asking { input: typed.as_bytes(), output: Vec::new() };
-        let answers = Answers::from(&args(line), Some(&mut asking), "web-1".parse().ok());
-        (answers, String::from_utf8(asking.output).expect("text"))
+    fn settings(line: &str, typed: &str) -> (Result<RequiredSettings, Failure>, String) {
+        let mut prompter = Prompter { input: typed.as_bytes(), output: Vec::new() };
+        let settings = RequiredSettings::from(&args(line), Some(&mut prompter), "web-1".parse().ok());
+        (settings, String::from_utf8(prompter.output).expect("text"))
     }
 
     #[test]
-    fn what_no_flag_says_is_asked() {
-        let (given, asked) = answers("", "\n\nnowhere\n10.0.0.5:8001\n");
+    fn missing_flags_are_prompted_for() {
+        let (given, prompts) = settings("", "\n\nnowhere\n10.0.0.5:8001\n");
         let given = given.expect("enough");
         assert_eq!((given.role, given.node_id.as_str()), (NodeRole::Worker, "web-1"));
         assert_eq!(given.addresses, [Address("10.0.0.5:8001".to_owned())]);
-        assert!(asked.starts_with("Coordinator or worker? [worker] Node name? [web-1] "), "{asked}");
-        assert!(asked.contains("the port is missing; write HOST:PORT\n"), "{asked}");
+        assert!(prompts.starts_with("Coordinator or worker? [worker] Node name? [web-1] "), "{prompts}");
+        assert!(prompts.contains("the port is missing; write HOST:PORT\n"), "{prompts}");
 
-        let (given, asked) = answers("--role coordinator --node-id c-1", "");
-        assert!(given.is_ok() && asked.is_empty(), "{asked}");
-        let (given, _) = answers("--role worker", "a\nb c\n");
+        let (given, prompts) = settings("--role coordinator --node-id c-1", "");
+        assert!(given.is_ok() && prompts.is_empty(), "{prompts}");
+        let (given, _) = settings("--role worker", "a\nb c\n");
         assert!(given.expect_err("the input has ended").message.starts_with("no valid answer"));
     }
 
     #[test]
-    fn the_file_has_only_the_answers() {
+    fn the_file_has_only_the_given_settings() {
         for role in ["coordinator", "worker"] {
             let line = format!(
                 "--role {role} --node-id n-1 --cluster-id shop --coordinator-address [::1]:9 --port 9001"
             );
             let args = args(&format!("{line} --file /etc/p2p/node.yaml"));
-            let answers = Answers::from(&args, None::<&mut Asking<&[u8], Vec<u8>>>, None).expect("enough");
-            let text = answers.file(&args).expect("a file");
+            let settings =
+                RequiredSettings::from(&args, None::<&mut Prompter<&[u8], Vec<u8>>>, None).expect("enough");
+            let text = settings.file(&args).expect("a file");
             let config = Config::from_yaml(&text, "node.yaml").expect("valid");
             assert_eq!((config.node_id.as_str(), config.port), ("n-1", 9001));
             assert_eq!(config.coordinator_mode, role == "coordinator");

@@ -1,11 +1,11 @@
-//! An edit of one list in a node's file, which is either put in force or undone.
+//! An edit of one list in a node's file, which is either applied by a reload or undone.
 
 use super::{
     edit::as_block,
     entries,
     file::{ConfigFile, FileOption},
     reload,
-    set::{Edit, check, plan, preflight, same_file},
+    set::{Edit, check, check_same_file, plan, preflight},
 };
 use crate::{error::Failure, output::Output, session::Session};
 use clap::Args;
@@ -31,7 +31,7 @@ pub(crate) struct ListEdit<'a> {
     options: &'a ListOptions,
     key: &'static str,
     file: ConfigFile,
-    /// The configuration before the edit. In its list, the items of drop-ins follow those of the file.
+    /// The configuration before the edit. In its list, the items of drop-ins follow the items of the file.
     pub(crate) config: Config,
     /// The items of the file itself, as written.
     pub(crate) items: Vec<Value>,
@@ -52,7 +52,7 @@ impl ListOptions {
         !self.dry_run && !self.no_reload
     }
 
-    /// Reads the list `key`. Fails if the node to reload takes it from elsewhere.
+    /// Reads the list `key`. Fails if the node to reload takes the list from another file, its environment or `--set`.
     pub(crate) async fn open(
         &self,
         key: &'static str,
@@ -63,13 +63,13 @@ impl ListOptions {
                 |failure: Failure| failure.hint("Nothing was written; --no-reload only edits the file");
             let connection = session.connect().await.map_err(advise)?;
             let running = session.response(connection.config()).await?;
-            same_file(&self.file, &running.file, &session.endpoint(), "pass --no-reload")?;
+            check_same_file(&self.file, &running.file, &session.endpoint(), "pass --no-reload")?;
             let overrides = [GivenBy::Environment.as_str(), GivenBy::Argument.as_str()];
-            if running
+            let is_overridden = running
                 .settings
                 .iter()
-                .any(|setting| setting.key == key && overrides.contains(&setting.given_by.as_str()))
-            {
+                .any(|setting| setting.key == key && overrides.contains(&setting.given_by.as_str()));
+            if is_overridden {
                 return Err(advise(Failure::other(format!(
                     "the node's environment or --set overrides {key}"
                 ))));
@@ -83,14 +83,15 @@ impl ListOptions {
     }
 }
 
-/// The items of the list `key` in the file itself, without those of drop-ins.
+/// The items of the list `key` in the file itself, without the items of drop-ins.
 fn items(file: &ConfigFile, key: &str) -> Result<Vec<Value>, Failure> {
     let entry = entries(file)?.into_iter().find(|(name, _)| name == key);
     Ok(entry.and_then(|(_, value)| value.as_sequence().cloned()).unwrap_or_default())
 }
 
 impl ListEdit<'_> {
-    /// The item at `index` of the configuration's list. Fails for one of a drop-in, which whoever installed it would overwrite.
+    /// The item at `index` of the configuration's list. Fails for an item of a drop-in, because the tool that installed the
+    /// drop-in would overwrite the edit.
     pub(crate) fn item_mut(&mut self, index: usize) -> Result<&mut Value, Failure> {
         self.items.get_mut(index).ok_or_else(|| {
             let file =
@@ -128,7 +129,7 @@ impl ListEdit<'_> {
                 takes_effect: TakesEffect::AtReload,
                 value: Some(Value::Sequence(self.items.clone())),
             }];
-            let (_, text) = plan(&self.file, &edits)?;
+            let text = plan(&self.file, &edits)?.text;
             let text = as_block(&text, self.key, &self.items.clone().into()).unwrap_or(text);
             change.diff = p2p_types::redact::message(&self.file.patch(&text));
             check(&self.file, &edits, &text, output)?;
@@ -142,12 +143,12 @@ impl ListEdit<'_> {
             return Ok(change);
         }
         let dry_run = false;
-        let failure = match reload::ask(session, dry_run).await {
-            Ok(done) if done.accepted() => {
-                done.advise(output);
-                return Ok(ListChange { reload: Some(done), ..change });
+        let failure = match reload::request(session, dry_run).await {
+            Ok(result) if result.accepted() => {
+                result.advise(output);
+                return Ok(ListChange { reload: Some(result), ..change });
             }
-            Ok(done) => Failure::other(done.text().trim_end()).hint("Nothing was changed"),
+            Ok(result) => Failure::other(result.text().trim_end()).hint("Nothing was changed"),
             Err(failure) => {
                 failure.hint("The file is as before; `p2pctl config reload` makes sure that the node is, too")
             }

@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`mod@file`] | the file option; reading the file, and replacing it atomically |
-//! | [`list_edit`] | an edit of one list that is put in force or undone, for other verbs |
+//! | [`list_edit`] | an edit of one list that is applied by a reload or undone, for other verbs |
 //! | [`effect`] | when a running node applies a changed value |
 //! | [`template`] | the file of a new node, with every key explained |
 //! | [`patch`] | a change in the format of `diff -u` |
@@ -57,7 +57,7 @@ pub(crate) enum ConfigCommand {
 }
 
 impl ConfigCommand {
-    /// Whether it connects to a node.
+    /// Whether the verb connects to a node.
     pub(crate) fn connects(&self) -> bool {
         match self {
             Self::Reload(_) => true,
@@ -89,13 +89,13 @@ fn entries(file: &ConfigFile) -> Result<Vec<(String, Value)>, Failure> {
         .map_err(|errors| Failure::other(errors.to_string()).hint("Fix it by hand; nothing was changed"))
 }
 
-/// The value of `key` as it stands in the file at `path`; null if the file does not set it.
+/// The value of `key` as it stands in the file at `path`; null if the file does not set the key.
 pub(crate) fn value_in(path: &Path, key: &str) -> Result<Value, Failure> {
     let entries = entries(&FileOption { file: path.to_owned() }.read()?)?;
     Ok(entries.into_iter().find(|(name, _)| name == key).map(|(_, value)| value).unwrap_or_default())
 }
 
-/// The default of a key; null if the node determines it at start.
+/// The default of a key; null if the node determines the default at start.
 fn default_of(key: &p2p_config::Key) -> Value {
     raw::value(key.default, key.name).unwrap_or_default()
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::unified;
 
     #[test]
-    fn a_change_is_shown_with_the_lines_around_it() {
+    fn a_change_is_printed_with_its_context_lines() {
         let before = "1\n2\n3\n4\n5\n6\n7\n8\n9\n";
         assert_eq!(
             unified("f", before, &before.replace("5\n", "five\n")),

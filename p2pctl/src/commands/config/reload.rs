@@ -41,7 +41,8 @@ pub(super) struct Reload {
     applied: Vec<String>,
     needs_restart: Vec<String>,
     certificates_replaced: bool,
-    mistakes: Vec<String>,
+    #[serde(rename = "mistakes")]
+    errors: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ignored: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -50,18 +51,15 @@ pub(super) struct Reload {
 
 /// Runs the verb.
 pub(super) async fn run(args: &ReloadArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let reload = ask(session, args.dry_run).await?;
-    output.changed(!reload.applied.is_empty() || reload.certificates_replaced).object(
-        "ConfigReload",
-        &reload,
-        |_| reload.text(),
-    )?;
+    let reload = request(session, args.dry_run).await?;
+    let has_changed = !reload.applied.is_empty() || reload.certificates_replaced;
+    output.changed(has_changed).object("ConfigReload", &reload, |_| reload.text())?;
     reload.advise(output);
     Ok(reload.exit())
 }
 
 /// Reloads the session's node.
-pub(super) async fn ask(session: &Session<'_>, dry_run: bool) -> Result<Reload, Failure> {
+pub(super) async fn request(session: &Session<'_>, dry_run: bool) -> Result<Reload, Failure> {
     let connection = session.connect().await?;
     let reload = connection.reload(dry_run);
     let response = waiting("the node reads its configuration", reload)
@@ -70,7 +68,7 @@ pub(super) async fn ask(session: &Session<'_>, dry_run: bool) -> Result<Reload, 
     Ok(Reload::new(response, dry_run))
 }
 
-/// The configuration file of the session's node; empty if it has none.
+/// The configuration file of the session's node; empty if the node has no file.
 pub(super) async fn file_of_node(session: &Session<'_>) -> Result<String, Failure> {
     let connection = session.connect().await?;
     session.response(connection.config()).await.map(|running| running.file)
@@ -85,22 +83,28 @@ impl Reload {
             applied: response.applied,
             needs_restart: response.needs_restart,
             certificates_replaced: response.certificates,
-            mistakes: response.mistakes,
+            errors: response.mistakes,
             ignored: response.ignored,
             warnings: response.warnings,
         }
     }
 
-    /// One line for each key or mistake.
+    /// One line for each key or validation error.
     pub(super) fn text(&self) -> String {
         if !self.accepted {
-            return self.mistakes.iter().map(|why| format!("refused: {}\n", printable(why))).collect();
+            return self.errors.iter().map(|error| format!("refused: {}\n", printable(error))).collect();
         }
         let would = if self.dry_run { "would be " } else { "" };
-        let applied = self.applied.iter().map(|key| format!("{would}applied: {key}\n"));
-        let certificates = self.certificates_replaced.then(|| format!("{would}replaced: the certificates\n"));
-        let waiting = self.needs_restart.iter().map(|key| format!("needs a restart: {key}\n"));
-        let lines: String = applied.chain(certificates).chain(waiting).collect();
+        let mut lines = String::new();
+        for key in &self.applied {
+            lines.push_str(&format!("{would}applied: {key}\n"));
+        }
+        if self.certificates_replaced {
+            lines.push_str(&format!("{would}replaced: the certificates\n"));
+        }
+        for key in &self.needs_restart {
+            lines.push_str(&format!("needs a restart: {key}\n"));
+        }
         if lines.is_empty() { "unchanged: the node is up to date with its file\n".to_owned() } else { lines }
     }
 
@@ -125,7 +129,7 @@ impl Reload {
     }
 
     /// Whether the reload found a new value for `key`.
-    pub(super) fn names(&self, key: &str) -> bool {
+    pub(super) fn has_changed(&self, key: &str) -> bool {
         self.applied.iter().chain(&self.needs_restart).any(|name| name == key)
     }
 
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_and_each_mistake_has_its_line() {
+    fn each_key_and_each_error_has_its_line() {
         let keys = |keys: &[&str]| keys.iter().map(|key| (*key).to_owned()).collect();
         let response = ReloadResponse {
             accepted: true,
@@ -154,7 +158,7 @@ mod tests {
             "applied: calls_max\napplied: zone\nreplaced: the certificates\nneeds a restart: port\n"
         );
         assert!(Reload::new(response, true).text().starts_with("would be applied: calls_max\n"));
-        assert!(done.names("port") && done.names("zone") && !done.names("labels"));
+        assert!(done.has_changed("port") && done.has_changed("zone") && !done.has_changed("labels"));
         let nothing = ReloadResponse { accepted: true, ..ReloadResponse::default() };
         assert_eq!(Reload::new(nothing, false).text(), "unchanged: the node is up to date with its file\n");
         let refused =

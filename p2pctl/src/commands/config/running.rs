@@ -20,7 +20,7 @@ struct Difference {
     given_by: String,
     takes_effect: &'static str,
     #[serde(skip)]
-    why: &'static str,
+    reason: &'static str,
 }
 
 /// Shows how `file` differs from the configuration of the session's node.
@@ -31,12 +31,12 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     let connection = session.connect().await?;
     let running = session.response(connection.config()).await?;
     let differences = differences(&config, &running);
-    // A node that reads another file, which gives it another name, is not the one that `file` is meant for.
-    let is_its_file = std::fs::canonicalize(&running.file).ok() == file.path.canonicalize().ok();
+    // A node that reads another file, and has another name from that file, is not the node that `file` is meant for.
+    let is_file_of_node = std::fs::canonicalize(&running.file).ok() == file.path.canonicalize().ok();
     let other_name = differences
         .iter()
         .find(|difference| difference.key == "node_id" && difference.given_by == GivenBy::File.as_str());
-    if !is_its_file && let Some(name) = other_name {
+    if !is_file_of_node && let Some(name) = other_name {
         let running = render::shown(&name.running);
         let endpoint = session.endpoint();
         return Err(Failure::usage(format!(
@@ -48,11 +48,16 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     }
     output.list("RunningDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "RUNNING", "WHY"]);
-        for one in &differences {
-            let shown = |value: &Value| if value.is_null() { String::new() } else { render::shown(value) };
-            let file = shown(&one.file);
-            let running = shown(&one.running);
-            table.row(vec![one.key.as_str().into(), file.into(), running.into(), one.why.into()]);
+        for difference in &differences {
+            let display = |value: &Value| if value.is_null() { String::new() } else { render::shown(value) };
+            let file = display(&difference.file);
+            let running = display(&difference.running);
+            table.row(vec![
+                difference.key.as_str().into(),
+                file.into(),
+                running.into(),
+                difference.reason.into(),
+            ]);
         }
         table
     })?;
@@ -65,42 +70,49 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     Ok(Exit::Success)
 }
 
-/// The keys whose value in `file` is not the one in force at the node, or which the file sets and the node does not know.
+/// The keys whose value in `file` differs from the node's current value, or which the file sets and the node does not know.
 fn differences(file: &Config, running: &GetConfigResponse) -> Vec<Difference> {
-    let difference = |(key, value): (&'static p2p_config::Key, Value)| {
-        let in_force = running.settings.iter().find(|setting| setting.key == key.name);
-        let given = file.given_by(key) != GivenBy::Default;
-        let Some(in_force) = in_force else {
-            return given.then(|| Difference {
+    let mut differences = Vec::new();
+    for (key, value) in file.values() {
+        let is_set_in_file = file.given_by(key) != GivenBy::Default;
+        let Some(current) = running.settings.iter().find(|setting| setting.key == key.name) else {
+            if is_set_in_file {
+                differences.push(Difference {
+                    key: key.name.to_owned(),
+                    file: render::redacted(&value),
+                    running: Value::Null,
+                    given_by: String::new(),
+                    takes_effect: effect::label(key.takes_effect),
+                    reason: "unknown to the node",
+                });
+            }
+            continue;
+        };
+        // Some defaults depend on the host, so two defaults are not compared.
+        if !is_set_in_file && current.given_by == GivenBy::Default.as_str() {
+            continue;
+        }
+        let current_value = raw::value(&current.value, key.name).unwrap_or_default();
+        if current_value != value {
+            differences.push(Difference {
                 key: key.name.to_owned(),
                 file: render::redacted(&value),
-                running: Value::Null,
-                given_by: String::new(),
-                takes_effect: effect::word(key.takes_effect),
-                why: "unknown to the node",
+                running: render::redacted(&current_value),
+                given_by: current.given_by.clone(),
+                takes_effect: effect::label(key.takes_effect),
+                reason: reason_for_difference(current, key.takes_effect),
             });
-        };
-        // Some defaults depend on the host, so they are not compared.
-        let both_default = !given && in_force.given_by == GivenBy::Default.as_str();
-        let running = raw::value(&in_force.value, key.name).unwrap_or_default();
-        (!both_default && running != value).then(|| Difference {
-            key: key.name.to_owned(),
-            file: render::redacted(&value),
-            running: render::redacted(&running),
-            given_by: in_force.given_by.clone(),
-            takes_effect: effect::word(key.takes_effect),
-            why: why(in_force, key.takes_effect),
-        })
-    };
-    file.values().into_iter().filter_map(difference).collect()
+        }
+    }
+    differences
 }
 
-/// Says why the node's value differs from that of the file.
-fn why(in_force: &Setting, effect: TakesEffect) -> &'static str {
-    let by = |who: GivenBy| in_force.given_by == who.as_str();
-    if by(GivenBy::Environment) {
+/// The reason why the node's value differs from the file's.
+fn reason_for_difference(current: &Setting, effect: TakesEffect) -> &'static str {
+    let is_given_by = |source: GivenBy| current.given_by == source.as_str();
+    if is_given_by(GivenBy::Environment) {
         "set in the node's environment"
-    } else if by(GivenBy::Argument) {
+    } else if is_given_by(GivenBy::Argument) {
         "set with --set"
     } else {
         match effect {
@@ -138,9 +150,11 @@ mod tests {
             ],
             ..GetConfigResponse::default()
         };
-        let found: Vec<_> =
-            differences(&file, &running).into_iter().map(|one| (one.key, one.running, one.why)).collect();
-        let difference = |key: &str, running: Value, why| (key.to_owned(), running, why);
+        let found: Vec<_> = differences(&file, &running)
+            .into_iter()
+            .map(|difference| (difference.key, difference.running, difference.reason))
+            .collect();
+        let difference = |key: &str, running: Value, reason| (key.to_owned(), running, reason);
         assert_eq!(
             found,
             [

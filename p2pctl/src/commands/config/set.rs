@@ -73,7 +73,7 @@ pub(super) struct Edit<'a> {
     pub(super) value: Option<Value>,
 }
 
-/// The structured output. `key`, `before` and `after` are those of the first key.
+/// The structured output. `key`, `before` and `after` describe the first edit.
 #[derive(Serialize)]
 pub(super) struct Change<'a> {
     file: String,
@@ -154,15 +154,15 @@ pub(super) async fn change(
     session: &Session<'_>,
     output: &Output,
 ) -> Outcome {
-    // The node is asked before anything is written: reloading one that reads another file would change nothing, and report
-    // success.
+    // The node's file is requested before anything is written: reloading a node that reads another file would change nothing, and
+    // report success.
     let file_of_node = if options.reload { Some(reload::file_of_node(session).await) } else { None };
-    if let Some(Ok(of_node)) = &file_of_node {
-        same_file(&options.file, of_node, &session.endpoint(), "omit --reload")?;
+    if let Some(Ok(node_file)) = &file_of_node {
+        check_same_file(&options.file, node_file, &session.endpoint(), "omit --reload")?;
     }
-    // Locked until the node has responded, so that no other edit builds on one that is rolled back.
+    // Locked until the node has responded, so that no other edit builds on an edit that is rolled back.
     let mut file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
-    let (mut change, text) = plan(&file, edits)?;
+    let PlannedChange { mut change, text } = plan(&file, edits)?;
     let mut may_start = true;
     if change.changed {
         check(&file, edits, &text, output)?;
@@ -175,17 +175,19 @@ pub(super) async fn change(
     }
     let previous = std::mem::replace(&mut file.text, text);
     let mut failure = None;
+    // --reload conflicts with --dry-run.
+    let is_dry_run = false;
     match file_of_node {
-        Some(Ok(_)) => match reload::ask(session, false).await {
-            Ok(done) => change.reload = Some(done),
-            Err(of_reload) => failure = Some(of_reload),
+        Some(Ok(_)) => match reload::request(session, is_dry_run).await {
+            Ok(result) => change.reload = Some(result),
+            Err(reload_failure) => failure = Some(reload_failure),
         },
-        // Do not wait again for a node that has not answered.
-        Some(Err(unanswered)) => failure = Some(unanswered),
+        // Do not wait again for a node that has not responded.
+        Some(Err(request_failure)) => failure = Some(request_failure),
         None => {}
     }
     // A change that the node has refused is rolled back.
-    if change.written && change.reload.as_ref().is_some_and(|done| !done.accepted()) {
+    if change.written && change.reload.as_ref().is_some_and(|result| !result.accepted()) {
         failure = file.replace(&previous).err();
         change.rolled_back = failure.is_none();
         change.written = !change.rolled_back;
@@ -197,9 +199,9 @@ pub(super) async fn change(
         }
         return Err(failure);
     }
-    if let Some(done) = &change.reload {
-        change.advise(done, &session.endpoint(), output);
-        return Ok(done.exit());
+    if let Some(result) = &change.reload {
+        change.advise(result, &session.endpoint(), output);
+        return Ok(result.exit());
     }
     if change.written && !may_start {
         output.note(&format!(
@@ -207,15 +209,22 @@ pub(super) async fn change(
             change.file
         ));
     } else if change.written {
-        output.note(&format!("Updated {}; {}.", change.file, effect::sentence(change.effect)));
+        output.note(&format!("Updated {}; {}.", change.file, effect::advice(change.effect)));
     } else if options.dry_run && !change.changed {
         output.note("Nothing would change.");
     }
     Ok(Exit::Success)
 }
 
-/// The change that `edits` make, and the new text.
-pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Change<'a>, String), Failure> {
+/// A change that is not written yet.
+pub(super) struct PlannedChange<'a> {
+    change: Change<'a>,
+    /// The new text of the file.
+    pub(super) text: String,
+}
+
+/// Applies `edits` to a copy of the file's text, and describes the change.
+pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<PlannedChange<'a>, Failure> {
     let entries = entries(file)?;
     let mut text = file.text.clone();
     let mut settings = Vec::<Setting<'_>>::new();
@@ -223,7 +232,7 @@ pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Chan
         if settings.iter().any(|setting| setting.key == *key) {
             return Err(Failure::usage(format!("{key} is given more than once")).hint("Nothing was written"));
         }
-        let splice = edit(&text, key, value.as_ref()).map_err(|error| refused(file, key, &error))?;
+        let splice = edit(&text, key, value.as_ref()).map_err(|error| edit_failure(file, key, &error))?;
         let before = entries.iter().find(|(name, _)| name == key).map(|(_, value)| render::redacted(value));
         settings.push(Setting {
             key,
@@ -236,7 +245,7 @@ pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Chan
         }
     }
     let changed = text != file.text;
-    // The keys that change decide when the edit takes effect; if none changes, all keys do.
+    // The keys that change decide when the edit takes effect; if no key changes, all keys decide.
     let mut relevant = edits.iter().zip(&settings).filter(|(_, setting)| setting.changed == changed);
     let needs_restart = relevant.any(|(edit, _)| edit.takes_effect == TakesEffect::AtStart);
     let effect = if needs_restart { TakesEffect::AtStart } else { TakesEffect::AtReload };
@@ -247,17 +256,17 @@ pub(super) fn plan<'a>(file: &ConfigFile, edits: &'a [Edit<'a>]) -> Result<(Chan
         after: settings[0].after.clone(),
         changed,
         written: false,
-        takes_effect: effect::word(effect),
+        takes_effect: effect::label(effect),
         diff: if changed { p2p_types::redact::message(&file.patch(&text)) } else { String::new() },
         reload: None,
         rolled_back: false,
         settings,
         effect,
     };
-    Ok((change, text))
+    Ok(PlannedChange { change, text })
 }
 
-/// Sets several keys of an existing file, without checking their values. Returns those that it changed.
+/// Sets several keys of an existing file, without checking their values. Returns the keys that have changed.
 pub(crate) fn update<'a>(path: &Path, settings: &'a [(String, Value)]) -> Result<Vec<&'a str>, Failure> {
     let file = FileOption { file: path.to_owned() }.read_to_change()?;
     // Reports a syntax error with its position.
@@ -265,7 +274,9 @@ pub(crate) fn update<'a>(path: &Path, settings: &'a [(String, Value)]) -> Result
     let mut text = file.text.clone();
     let mut changed = Vec::new();
     for (key, value) in settings {
-        if let Some(splice) = edit(&text, key, Some(value)).map_err(|error| refused(&file, key, &error))? {
+        if let Some(splice) =
+            edit(&text, key, Some(value)).map_err(|error| edit_failure(&file, key, &error))?
+        {
             text = splice.apply(&text);
             changed.push(key.as_str());
         }
@@ -285,8 +296,12 @@ impl Change<'_> {
         let mut text = String::new();
         if !self.rolled_back {
             for setting in &self.settings {
-                text +=
-                    &sentence(setting.key, setting.before.as_ref(), setting.after.as_ref(), setting.changed);
+                text += &describe_setting(
+                    setting.key,
+                    setting.before.as_ref(),
+                    setting.after.as_ref(),
+                    setting.changed,
+                );
             }
         }
         if let Some(reload) = &self.reload {
@@ -296,52 +311,50 @@ impl Change<'_> {
     }
 
     /// Prints notes on the result of the reload.
-    fn advise(&self, done: &Reload, node: &Endpoint, output: &Output) {
+    fn advise(&self, result: &Reload, node: &Endpoint, output: &Output) {
         if self.rolled_back {
             return output.note(&format!(
                 "The node keeps its previous configuration, and {} was restored.",
                 self.file
             ));
         }
-        for Setting { key, .. } in self
-            .settings
-            .iter()
-            .filter(|setting| setting.changed && done.accepted() && !done.names(setting.key))
-        {
+        let is_unapplied =
+            |setting: &&Setting<'_>| setting.changed && result.accepted() && !result.has_changed(setting.key);
+        for Setting { key, .. } in self.settings.iter().filter(is_unapplied) {
             output.note(&format!(
                 "The reload did not change {key}: {}, which the node at {node} reads, has the value already in force, or the \
                  node's environment or --set overrides it.",
-                done.file()
+                result.file()
             ));
         }
-        done.advise(output);
+        result.advise(output);
     }
 }
 
-/// Fails if the node to reload reads another file than the one to edit, as far as their paths show. `of_node` is empty for a
+/// Fails if the node to reload reads another file than the `edited` one, as far as their paths show. `node_file` is empty for a
 /// node without a file. `without_reload` says how the verb skips the reload, for the advice.
-pub(super) fn same_file(
+pub(super) fn check_same_file(
     edited: &FileOption,
-    of_node: &str,
+    node_file: &str,
     node: &Endpoint,
     without_reload: &str,
 ) -> Result<(), Failure> {
-    let real = |path: &Path| std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
-    if of_node.is_empty() || real(&edited.file) == real(Path::new(of_node)) {
+    let resolve = |path: &Path| std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
+    if node_file.is_empty() || resolve(&edited.file) == resolve(Path::new(node_file)) {
         return Ok(());
     }
     let edited = edited.file.display();
-    let advice = if Path::new(of_node).exists() {
+    let advice = if Path::new(node_file).exists() {
         format!(
             "To change that file, pass --file {}; to reload another node, select it with --endpoint",
-            quoted(of_node)
+            quoted(node_file)
         )
     } else {
         format!(
             "Select the node that reads {edited} with --endpoint, or {without_reload} and reload that node separately"
         )
     };
-    let message = format!("the node at {node} reads another file, {of_node}; nothing was written");
+    let message = format!("the node at {node} reads another file, {node_file}; nothing was written");
     Err(Failure::usage(message).hint(&advice))
 }
 
@@ -361,16 +374,21 @@ pub(super) fn preflight(
     if is_repair {
         verdict.warnings = std::mem::take(&mut verdict.errors);
     }
-    // The node will say whether it can listen.
-    let is_news = |warning: &&String| !(node_decides && verdict.unbound_listeners.contains(warning));
-    verdict.warnings.iter().filter(is_news).for_each(|warning| output.note(&format!("note: {warning}")));
+    // If the node is about to reload, it reports itself whether it can listen.
+    for warning in &verdict.warnings {
+        let is_left_to_node = node_decides && verdict.unbound_listeners.contains(warning);
+        if !is_left_to_node {
+            output.note(&format!("note: {warning}"));
+        }
+    }
     if node_decides || verdict.errors.is_empty() {
         return Ok(!verdict.prevents_start);
     }
     Err(Failure::usage(verdict.errors.join("\n")).hint("Nothing was written"))
 }
 
-fn sentence(key: &str, before: Option<&Value>, after: Option<&Value>, changed: bool) -> String {
+/// One line that says how the value of `key` has changed.
+fn describe_setting(key: &str, before: Option<&Value>, after: Option<&Value>, changed: bool) -> String {
     match (after, before) {
         (Some(after), _) if !changed => format!("unchanged: {key} is {}\n", render::shown(after)),
         (Some(after), Some(before)) => {
@@ -382,9 +400,9 @@ fn sentence(key: &str, before: Option<&Value>, after: Option<&Value>, changed: b
     }
 }
 
-fn refused(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
+fn edit_failure(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
     match error {
-        EditError::Unreadable(why) => Failure::other(why.clone()),
+        EditError::Unreadable(reason) => Failure::other(reason.clone()),
         EditError::Form
         | EditError::Repeated
         | EditError::LosesComment { .. }
@@ -394,23 +412,25 @@ fn refused(file: &ConfigFile, key: &str, error: &EditError) -> Failure {
     }
 }
 
-/// Fails if the node would report a mistake in an edited key, or a new one in another key.
+/// Fails if the node would report a validation error in an edited key, or a new error in another key.
 pub(super) fn check(
     file: &ConfigFile,
     edits: &[Edit<'_>],
     text: &str,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mistakes = |text: &str| Config::from_yaml_at(text, &file.path).err().map(|errors| errors.errors);
-    let Some(after) = mistakes(text) else { return Ok(()) };
-    let what = |error: &ConfigError| (error.key.clone(), error.problem.to_string());
-    let before: Vec<_> = mistakes(&file.text).unwrap_or_default().iter().map(what).collect();
+    let validation_errors =
+        |text: &str| Config::from_yaml_at(text, &file.path).err().map(|errors| errors.errors);
+    let Some(after) = validation_errors(text) else { return Ok(()) };
+    let identity_of = |error: &ConfigError| (error.key.clone(), error.problem.to_string());
+    let before: Vec<_> = validation_errors(&file.text).unwrap_or_default().iter().map(identity_of).collect();
     let is_due_to_edit = |error: &&ConfigError| {
-        edits.iter().any(|edit| error.key.as_deref() == Some(edit.key)) || !before.contains(&what(error))
+        edits.iter().any(|edit| error.key.as_deref() == Some(edit.key))
+            || !before.contains(&identity_of(error))
     };
-    let refused: Vec<String> = after.iter().filter(is_due_to_edit).map(ToString::to_string).collect();
-    if !refused.is_empty() {
-        return Err(Failure::usage(refused.join("\n")).hint("Nothing was written"));
+    let messages: Vec<String> = after.iter().filter(is_due_to_edit).map(ToString::to_string).collect();
+    if !messages.is_empty() {
+        return Err(Failure::usage(messages.join("\n")).hint("Nothing was written"));
     }
     output.note(&format!(
         "{} has other mistakes: `p2pctl config validate --file {}` shows them; the node would not start.",

@@ -1,4 +1,4 @@
-//! The configuration file of a new node, with only the keys that are its own.
+//! The configuration file of a new node, with only the keys that are specific to that node.
 
 use super::edit::edit;
 use crate::error::Failure;
@@ -31,7 +31,7 @@ impl NewNode<'_> {
         let path = |path: &Path| Value::from(path.display().to_string());
         let certificate = |kind: &str| path(&self.certificates.join(format!("{}_{kind}.pem", self.node_id)));
         let addresses = self.coordinator_addresses.iter().map(|address| Value::from(address.as_str()));
-        let known = [
+        let required = [
             ("node_id", Value::from(self.node_id.as_str())),
             ("coordinator_mode", Value::from(self.role == Role::Coordinator)),
             ("port", Value::from(self.port)),
@@ -40,12 +40,14 @@ impl NewNode<'_> {
             ("ssl_key_file", certificate("key")),
             ("state_directory", path(self.state_directory)),
         ];
-        for (key, value) in known.iter().chain(&self.more) {
+        for (key, value) in required.iter().chain(&self.more) {
             let splice =
-                edit(&text, key, Some(value)).map_err(|why| Failure::other(format!("{key} {why}")))?;
-            text = splice.map_or(text.clone(), |splice| splice.apply(&text));
+                edit(&text, key, Some(value)).map_err(|error| Failure::other(format!("{key} {error}")))?;
+            if let Some(splice) = splice {
+                text = splice.apply(&text);
+            }
         }
-        let checked = Config::from_yaml(&text, name);
-        checked.map(|_| text).map_err(|errors| Failure::usage(errors.to_string()))
+        Config::from_yaml(&text, name).map_err(|errors| Failure::usage(errors.to_string()))?;
+        Ok(text)
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn run(args: &UnsetArgs, session: &Session<'_>, output: &Output
         let takes_effect = match key(name) {
             Ok(key) => key.takes_effect,
             // An unknown key can be removed, because the node rejects a file that has one.
-            Err(_) if is_in(&args.edit, name) => TakesEffect::AtReload,
+            Err(_) if file_has_entry(&args.edit, name) => TakesEffect::AtReload,
             Err(failure) => return Err(failure),
         };
         edits.push(Edit { key: name, takes_effect, value: None });
@@ -45,7 +45,7 @@ pub(super) async fn run(args: &UnsetArgs, session: &Session<'_>, output: &Output
 }
 
 /// Whether the file has an entry with this `name`.
-fn is_in(edit: &EditOptions, name: &str) -> bool {
+fn file_has_entry(edit: &EditOptions, name: &str) -> bool {
     let entries = edit.file.read().and_then(|file| entries(&file));
     entries.is_ok_and(|entries| entries.iter().any(|(key, _)| key == name))
 }

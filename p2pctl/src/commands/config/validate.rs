@@ -48,23 +48,29 @@ struct Problem {
     key: Option<String>,
     message: String,
     #[serde(skip)]
-    shown: String,
+    /// The whole error, for people.
+    text: String,
 }
 
 impl Problem {
-    fn new(error: &ConfigError, main: &str) -> Self {
-        let (file, line) = match &error.origin {
-            Origin::File { name, line } => {
-                (Some(name.to_string()).filter(|name| name != main), Some(*line).filter(|line| *line > 0))
+    fn new(error: &ConfigError, main_file: &str) -> Self {
+        let mut file = None;
+        let mut line = None;
+        if let Origin::File { name, line: number } = &error.origin {
+            let name = name.to_string();
+            if name != main_file {
+                file = Some(name);
             }
-            Origin::Env(_) | Origin::Set => (None, None),
-        };
+            if *number > 0 {
+                line = Some(*number);
+            }
+        }
         Self {
             file,
             line,
             key: error.key.clone(),
             message: error.problem.to_string(),
-            shown: error.to_string(),
+            text: error.to_string(),
         }
     }
 }
@@ -82,7 +88,7 @@ pub(super) fn run(args: &ValidateArgs, output: &Output) -> Outcome {
                 file: None,
                 line: None,
                 key: None,
-                shown: format!("{}: {message}", file.name()),
+                text: format!("{}: {message}", file.name()),
                 message,
             };
             (verdict.errors.into_iter().map(problem).collect(), verdict.warnings)
@@ -93,7 +99,7 @@ pub(super) fn run(args: &ValidateArgs, output: &Output) -> Outcome {
         if validation.valid {
             return format!("{}: the configuration is valid\n", validation.file);
         }
-        validation.problems.iter().map(|problem| printable(&problem.shown) + "\n").collect()
+        validation.problems.iter().map(|problem| printable(&problem.text) + "\n").collect()
     })?;
     if !output.format().is_structured() {
         validation.notes.iter().for_each(|note| output.note(&format!("note: {note}")));

@@ -68,12 +68,12 @@ fn context_of(name: &str, session: &Session<'_>) -> Result<Context, Failure> {
     for other in global.endpoints().iter().skip(1) {
         context.other_endpoints.push(stored_form(other)?);
     }
-    context.ca = global.ca.as_deref().map(lasting_file).transpose()?;
-    context.cert = global.cert.as_deref().map(lasting_file).transpose()?;
-    context.key = global.key.as_deref().map(lasting_file).transpose()?;
+    context.ca = global.ca.as_deref().map(regular_file_path).transpose()?;
+    context.cert = global.cert.as_deref().map(regular_file_path).transpose()?;
+    context.key = global.key.as_deref().map(regular_file_path).transpose()?;
     context.token = match &global.token {
         None => None,
-        Some(TokenSource::File(file)) => Some(lasting_file(file)?),
+        Some(TokenSource::File(file)) => Some(regular_file_path(file)?),
         Some(TokenSource::Text(_) | TokenSource::Stdin) => {
             return Err(Failure::usage(
                 "a context stores the path of a token's file, never the token itself",
@@ -101,8 +101,9 @@ fn stored_form(endpoint: &Endpoint) -> Result<String, Failure> {
     Ok(endpoint.to_string())
 }
 
-/// The absolute path of `file`, which must not be a pipe. A link stays one, since a renewal may point it elsewhere.
-fn lasting_file(file: &Path) -> Result<PathBuf, Failure> {
+/// The absolute path of `file`, which must not be a pipe. A symbolic link is not resolved, since a renewal may point it
+/// elsewhere.
+fn regular_file_path(file: &Path) -> Result<PathBuf, Failure> {
     let metadata = file
         .metadata()
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;

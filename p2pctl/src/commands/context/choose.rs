@@ -22,9 +22,8 @@ pub(crate) struct UseArgs {
 
 /// Runs the verb.
 pub(super) fn run(args: &UseArgs, output: &Output) -> Outcome {
-    let was_current = Contexts::load()?
-        .current()
-        .is_ok_and(|current| current.is_some_and(|context| context.name == args.name));
+    let contexts = Contexts::load()?;
+    let was_current = matches!(contexts.current(), Ok(Some(current)) if current.name == args.name);
     let context = Contexts::choose(&args.name)?;
     output
         .changed(!was_current)

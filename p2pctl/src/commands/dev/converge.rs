@@ -17,7 +17,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// The interval between requests for a node's members.
 const INTERVAL: Duration = Duration::from_millis(150);
 /// The time limit of one request. The first call is not repeated, and the host may still be busy with a build.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call sent to one node and served by another.
 pub(super) struct RoutedCall {
@@ -27,24 +27,26 @@ pub(super) struct RoutedCall {
     pub(super) response: String,
 }
 
-/// Waits until every node sees all others alive, then calls the last node through the first one, to which it returns the
-/// connection.
-pub(super) async fn all_see_all(plan: &Plan) -> Result<(Connection, RoutedCall), Failure> {
+/// Waits until every node sees all others alive, then calls the last node through the coordinator. Returns the connection to the
+/// coordinator, and the call.
+pub(super) async fn converge_and_call(plan: &Plan) -> Result<(Connection, RoutedCall), Failure> {
     let deadline = Instant::now() + DEADLINE;
     let mut coordinator = None;
     // Sequentially, since the total is the time of the slowest node in any order.
     for node in &plan.nodes {
-        let mut state = "does not answer".to_owned();
-        let waited = timeout_at(deadline, sees_all(plan, node, &mut state)).await;
-        let connection = waited.map_err(|_| not_converged(plan, &node.id, DEADLINE, &state))??;
+        let mut last_status = "does not answer".to_owned();
+        let waited = timeout_at(deadline, wait_until_sees_all(plan, node, &mut last_status)).await;
+        let connection = waited.map_err(|_| not_converged(plan, &node.id, DEADLINE, &last_status))??;
+        // The coordinator is the first node of the plan.
         coordinator.get_or_insert(connection);
     }
     let connection = coordinator.context("a plan has at least one node")?;
     forget_surplus(plan, &connection).await.context("cannot retire the workers of an earlier run")?;
-    call(plan, &connection).await.map(|call| (connection, call))
+    let call = call_last_worker(plan, &connection).await?;
+    Ok((connection, call))
 }
 
-/// Retires the workers of an earlier, larger run, which the cluster would miss. A later run may start them again.
+/// Retires the workers of an earlier, larger run, which the cluster would report as missing. A later run may start them again.
 async fn forget_surplus(plan: &Plan, coordinator: &Connection) -> Result<(), CallError> {
     let members = coordinator.list_nodes().await?;
     for member in members.iter().filter(|member| member.state() != MemberState::Alive && !member.evicted) {
@@ -57,39 +59,43 @@ async fn forget_surplus(plan: &Plan, coordinator: &Connection) -> Result<(), Cal
     Ok(())
 }
 
-/// Polls the node until it sees all others. `state` describes its last response.
-async fn sees_all(plan: &Plan, node: &PlannedNode, state: &mut String) -> Result<Connection, Failure> {
+/// Polls the node until it sees all others. `last_status` describes its last response.
+async fn wait_until_sees_all(
+    plan: &Plan,
+    node: &PlannedNode,
+    last_status: &mut String,
+) -> Result<Connection, Failure> {
     let options = options(plan, node)?;
     loop {
         match nodes_at(&options).await {
             Ok((connection, nodes)) => {
-                let alive = alive(plan, &nodes);
-                if let Some(failure) = evicted(plan, &nodes) {
+                let alive = count_alive(plan, &nodes);
+                if let Some(failure) = eviction_failure(plan, &nodes) {
                     return Err(failure);
                 }
                 if alive == plan.nodes.len() {
                     return Ok(connection);
                 }
-                *state = format!("sees {alive} of {} members", plan.nodes.len());
+                *last_status = format!("sees {alive} of {} members", plan.nodes.len());
             }
-            Err(error) => *state = format!("does not answer ({error})"),
+            Err(error) => *last_status = format!("does not answer ({error})"),
         }
         sleep(INTERVAL).await;
     }
 }
 
 /// The number of live nodes of the plan. Other nodes may have joined the cluster.
-fn alive(plan: &Plan, nodes: &[NodeInfo]) -> usize {
+fn count_alive(plan: &Plan, nodes: &[NodeInfo]) -> usize {
     let is_alive =
         |id: &str| nodes.iter().any(|node| node.node_id == id && node.state() == MemberState::Alive);
     plan.nodes.iter().filter(|node| is_alive(node.id.as_str())).count()
 }
 
 /// The failure if a node of the plan is evicted. An eviction outlives a restart, so waiting for that node would never end.
-fn evicted(plan: &Plan, nodes: &[NodeInfo]) -> Option<Failure> {
+fn eviction_failure(plan: &Plan, nodes: &[NodeInfo]) -> Option<Failure> {
     let node = nodes
         .iter()
-        .find(|node| node.evicted && plan.nodes.iter().any(|ours| ours.id.as_str() == node.node_id))?;
+        .find(|node| node.evicted && plan.nodes.iter().any(|planned| planned.id.as_str() == node.node_id))?;
     let directory = plan.dir.display();
     let message = format!("{} was evicted from the cluster in {directory}", node.node_id);
     Some(Failure::other(message).hint(&format!("Start a new one with --dir OTHER, or delete {directory}")))
@@ -102,7 +108,7 @@ fn options(plan: &Plan, node: &PlannedNode) -> Result<ConnectOptions, Failure> {
     };
     let endpoint = node.address.to_string().parse().context("not an address")?;
     let mut options = ConnectOptions::new(endpoint);
-    options.timeout = QUESTION_TIMEOUT;
+    options.timeout = REQUEST_TIMEOUT;
     options.ca_pem = Some(read(plan.certificate("ca"))?);
     options.identity =
         Some(Identity { cert_pem: read(plan.certificate("admin"))?, key_pem: read(plan.key("admin"))? });
@@ -110,16 +116,16 @@ fn options(plan: &Plan, node: &PlannedNode) -> Result<ConnectOptions, Failure> {
 }
 
 /// Calls `Echo` on the last worker, through the `connection` to the coordinator.
-async fn call(plan: &Plan, connection: &Connection) -> Result<RoutedCall, Failure> {
+async fn call_last_worker(plan: &Plan, connection: &Connection) -> Result<RoutedCall, Failure> {
     let method = "p2p.v1.SystemService/Echo";
-    let to = plan.last_worker().id.as_str();
-    let failed = |why: String| {
+    let target = plan.last_worker().id.as_str();
+    let failed = |reason: String| {
         let log = plan.log_advice(&plan.coordinator().id);
         Failure::other(format!(
-            "all nodes see each other, but the call of {method} on {to} failed: {why}. {log}"
+            "all nodes see each other, but the call of {method} on {target} failed: {reason}. {log}"
         ))
     };
-    let response = connection.call_json(method, r#"{"message":"hello"}"#, Some(to)).await;
+    let response = connection.call_json(method, r#"{"message":"hello"}"#, Some(target)).await;
     let response = response.map_err(|error| failed(error.to_string()))?;
     match response.result {
         Some(call_response::Result::Json(reply)) => Ok(RoutedCall {
@@ -141,8 +147,8 @@ mod tests {
     fn an_evicted_node_is_not_waited_for() {
         let plan = Plan::new(std::path::Path::new("/home/me/dev"), 2, 8001).expect("a plan");
         let node = |id: &str, evicted| NodeInfo { node_id: id.into(), evicted, ..NodeInfo::default() };
-        assert_eq!(evicted(&plan, &[node("worker-1", false), node("worker-9", true)]), None);
-        let failure = evicted(&plan, &[node("worker-2", true)]).expect("one of the plan");
+        assert_eq!(eviction_failure(&plan, &[node("worker-1", false), node("worker-9", true)]), None);
+        let failure = eviction_failure(&plan, &[node("worker-2", true)]).expect("one of the plan");
         assert!(
             failure.message.starts_with("worker-2 was evicted from the cluster in /home/me/dev"),
             "{failure:?}"
@@ -151,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_added_by_hand_stands_for_none_that_was_started() {
+    fn only_planned_nodes_are_counted_as_alive() {
         let plan = Plan::new(std::path::Path::new("dev"), 1, 8001).expect("a plan");
         let node = |id: &str, state: MemberState| NodeInfo {
             node_id: id.into(),
@@ -163,8 +169,8 @@ mod tests {
             node("greeter-1", MemberState::Alive),
             node("worker-1", MemberState::Left),
         ];
-        assert_eq!(alive(&plan, &nodes), 1);
+        assert_eq!(count_alive(&plan, &nodes), 1);
         nodes.push(node("worker-1", MemberState::Alive));
-        assert_eq!(alive(&plan, &nodes), plan.nodes.len());
+        assert_eq!(count_alive(&plan, &nodes), plan.nodes.len());
     }
 }

@@ -39,34 +39,34 @@ pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
 /// Creates missing files. Valid certificates of earlier runs are kept, and so are settings that were changed.
 pub(super) fn write(plan: &Plan, output: &Output) -> Result<(), Failure> {
     issue_missing_certificates(plan)?;
-    // Otherwise `doctor` would ask for a backup of this CA.
+    // Otherwise `doctor` would recommend a backup of this CA.
     let mark = p2p_identity::backup::disposable_mark(&plan.key("ca"));
     File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
     for node in &plan.nodes {
         let state = plan.state(&node.id);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&state);
-        made.with_context(|| format!("cannot create {}", state.display()))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&state);
+        created.with_context(|| format!("cannot create {}", state.display()))?;
         configure(node, plan, output)?;
     }
     Ok(())
 }
 
-/// Creates the configuration of a node. In an existing one, only settings that do not fit the plan are changed, for example
-/// after a change of --base-port.
+/// Creates the configuration of a node. In an existing configuration, only settings that do not fit the plan are changed, for
+/// example after a change of --base-port.
 fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Failure> {
     let path = plan.config(&node.id);
-    let mut wanted = Config::of(node, plan);
-    if let Some(listeners) = &mut wanted.listeners {
+    let mut desired = Config::of(node, plan);
+    if let Some(listeners) = &mut desired.listeners {
         listeners.extend(added_listeners(&path));
     }
-    let yaml = serde_yaml::to_string(&wanted).context("cannot write YAML")?;
+    let yaml = serde_yaml::to_string(&desired).context("cannot write YAML")?;
     if !path.exists() {
         let written = files::create(&path, &yaml);
         return Ok(written.with_context(|| format!("cannot write {}", path.display()))?);
     }
     let planned = raw::entries(&yaml, "").expect("it was written as a mapping");
     let mut changed = config::update(&path, &planned)?;
-    // The listener's port is chosen anew at each start and shown anyway, so its change needs no note.
+    // The listener's port is chosen anew at each start and printed anyway, so its change needs no note.
     changed.retain(|key| *key != "listeners");
     if !changed.is_empty() {
         output.note(&format!("Updated {} in {}.", changed.join(", "), path.display()));
@@ -74,7 +74,8 @@ fn configure(node: &PlannedNode, plan: &Plan, output: &Output) -> Result<(), Fai
     Ok(())
 }
 
-/// The listeners that the user has added to the configuration at `path`. The one of `dev` itself has nothing but a port.
+/// The listeners that the user has added to the configuration at `path`. The listener that `dev` has written is left out; it is
+/// recognized by having only a port.
 fn added_listeners(path: &Path) -> Vec<serde_json::Value> {
     // A file that cannot be read is reported when it is updated.
     let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -91,15 +92,15 @@ fn added_listeners(path: &Path) -> Vec<serde_json::Value> {
     listeners
 }
 
-/// Issues certificates to the nodes and the admin that have no valid one, and creates the CA if there is none.
+/// Issues certificates to the nodes and the admin that lack a valid certificate, and creates the CA if it is missing.
 fn issue_missing_certificates(plan: &Plan) -> Result<(), Failure> {
     let nodes: Vec<_> = plan
         .nodes
         .iter()
-        .filter(|node| !holds(plan, node.id.as_str()))
+        .filter(|node| !has_valid_certificate(plan, node.id.as_str()))
         .map(|node| (node.id.clone(), node.role))
         .collect();
-    if nodes.is_empty() && holds(plan, "admin") {
+    if nodes.is_empty() && has_valid_certificate(plan, "admin") {
         return Ok(());
     }
     let request = GenerateRequest {
@@ -109,7 +110,7 @@ fn issue_missing_certificates(plan: &Plan) -> Result<(), Failure> {
         sans: Vec::new(),
         days: DAYS,
         self_signed: false,
-        // Replace invalid certificates, but none if the CA itself is missing.
+        // Replace invalid certificates, unless the CA itself is missing.
         force: plan.certificate("ca").exists(),
     };
     p2p_identity::generate(&request, UnixTime::now()).map(drop).map_err(|error| {
@@ -118,8 +119,9 @@ fn issue_missing_certificates(plan: &Plan) -> Result<(), Failure> {
     })
 }
 
-/// Whether `name` has a certificate below the present CA. After a rotation, an admin's is still below the old one.
-fn holds(plan: &Plan, name: &str) -> bool {
+/// Whether `name` has a valid certificate from the current CA. After a rotation, the admin's certificate is still from the old
+/// CA.
+fn has_valid_certificate(plan: &Plan, name: &str) -> bool {
     let files =
         [plan.certificate("ca"), plan.certificate(name), plan.key(name)].map(|path| fs::read(path).ok());
     let [Some(ca), Some(certificate), Some(key)] = files else { return false };
@@ -251,9 +253,9 @@ mod tests {
 
         fs::write(&path, "port: [").expect("ours");
         let failure = write(&plan).expect_err("not YAML");
-        let told =
+        let has_advice =
             ["worker-1/config.yaml", "not valid YAML"].iter().all(|part| failure.message.contains(part));
-        assert!(told, "{failure:?}");
+        assert!(has_advice, "{failure:?}");
         assert_eq!(fs::read_to_string(&path).expect("kept"), "port: [");
     }
 
@@ -267,8 +269,8 @@ mod tests {
         write(&other).expect("written");
         fs::copy(other.certificate("ca"), plan.certificate("ca")).expect("ours");
         fs::copy(other.key("ca"), plan.key("ca")).expect("ours");
-        assert!(!holds(&plan, "admin") && !holds(&plan, "worker-1"));
+        assert!(!has_valid_certificate(&plan, "admin") && !has_valid_certificate(&plan, "worker-1"));
         write(&plan).expect("written");
-        assert!(holds(&plan, "admin") && holds(&plan, "worker-1"));
+        assert!(has_valid_certificate(&plan, "admin") && has_valid_certificate(&plan, "worker-1"));
     }
 }

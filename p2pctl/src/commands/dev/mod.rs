@@ -81,7 +81,7 @@ pub(crate) async fn run(args: &DevArgs, output: &Output) -> Outcome {
     outcome
 }
 
-/// Waits for the nodes and shows them. With `--once`, returns then; otherwise, when all nodes have exited.
+/// Waits for the nodes and prints them. With `--once`, returns then; otherwise, when all nodes have exited.
 async fn serve(
     args: &DevArgs,
     plan: &Plan,
@@ -92,17 +92,18 @@ async fn serve(
     output.note(&format!("Starting {} nodes in {} ...", plan.nodes.len(), plan.dir.display()));
     let converged = async {
         tokio::select! {
-            call = converge::all_see_all(plan) => call,
+            call = converge::converge_and_call(plan) => call,
             (node, status) = children.exited() => Err(process::early_exit(plan, &node, &status)),
         }
     };
     let (coordinator, call) = waiting("waiting until all nodes see each other", converged).await?;
     let endpoint = plan.coordinator().address.to_string();
     let context = Context::of_admin(context::DEV, Some(endpoint), &plan.certificate_dir());
-    let current = if args.once { None } else { context.and_then(|context| context.remember(output)) };
-    let screen = screen::Screen::new(plan, children, call, started.elapsed(), current);
-    let shows_page = !args.once && !output.format().is_structured();
-    let token = if shows_page { page::token(&coordinator, output).await } else { None };
+    let is_current_context =
+        if args.once { None } else { context.and_then(|context| context.remember(output)) };
+    let screen = screen::Screen::new(plan, children, call, started.elapsed(), is_current_context);
+    let needs_page_token = !args.once && !output.format().is_structured();
+    let token = if needs_page_token { page::token(&coordinator, output).await } else { None };
     drop(coordinator);
     output.object("DevCluster", &screen, |output| screen.text(output, args.once, token.as_deref()))?;
     if args.once {
@@ -110,12 +111,12 @@ async fn serve(
     }
     loop {
         let (node, status) = children.exited().await;
-        let left = children.running();
+        let running = children.running();
         output.note(&format!(
-            "{node} has exited ({status}); {left} nodes are still running. {}",
+            "{node} has exited ({status}); {running} nodes are still running. {}",
             plan.log_advice(&node)
         ));
-        if left == 0 {
+        if running == 0 {
             return Err(Failure::other("all nodes have exited"));
         }
     }

@@ -6,7 +6,7 @@ use p2p_proto::v1::IssueTokenRequest;
 
 const SUBJECT: &str = "dev-page";
 
-/// A token of the default lifetime. Without one, the page asks for credentials.
+/// A token of the default lifetime. Without a token, the page prompts for credentials.
 pub(super) async fn token(coordinator: &Connection, output: &Output) -> Option<String> {
     if let Err(failure) = output.prepare_for_secret() {
         output.note(&format!("No token for the page was issued: {}", failure.message));
@@ -17,8 +17,11 @@ pub(super) async fn token(coordinator: &Connection, output: &Output) -> Option<S
         scope: vec![p2p_types::rights::Right::View.glob()],
         ..IssueTokenRequest::default()
     };
-    let issued = coordinator.issue_token(request).await;
-    let issued =
-        issued.inspect_err(|error| output.note(&format!("No token for the page was issued: {error}")));
-    Some(issued.ok()?.token)
+    match coordinator.issue_token(request).await {
+        Ok(issued) => Some(issued.token),
+        Err(error) => {
+            output.note(&format!("No token for the page was issued: {error}"));
+            None
+        }
+    }
 }

@@ -49,7 +49,7 @@ impl Plan {
         let coordinator = node("coordinator-1".to_owned(), Role::Coordinator, 0);
         let workers = (1..=workers).map(|index| node(format!("worker-{index}"), Role::Worker, index));
         // The listener gets its usual port only beside the default base port. Many other programs use that port, so the
-        // fallback is any free one.
+        // fallback is any free port.
         let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
         let usual = if base_port == LISTENER_PORT + 1 { bind(LISTENER_PORT) } else { None };
         let free = usual.or_else(|| bind(0));

@@ -1,7 +1,7 @@
 //! Child processes that never outlive p2pctl.
 //!
-//! Each has a pipe as stdin, and exits when it closes, which the kernel does however p2pctl ends. Each is in its own process
-//! group, so that Ctrl-C reaches only p2pctl, which then shuts them down gracefully.
+//! Each child has a pipe as stdin, and exits when the pipe closes, which the kernel does however p2pctl ends. Each child is in
+//! its own process group, so that Ctrl-C reaches only p2pctl, which then shuts them down gracefully.
 
 use super::plan::{Plan, PlannedNode};
 use crate::error::{Exit, Failure};
@@ -35,32 +35,32 @@ pub(super) fn check_ports(plan: &Plan) -> Result<(), Failure> {
     Ok(())
 }
 
-type Exited = Pin<Box<dyn Future<Output = (NodeId, ExitStatus)>>>;
+type ExitFuture = Pin<Box<dyn Future<Output = (NodeId, ExitStatus)>>>;
 
 /// The running nodes.
 pub(super) struct Children {
-    /// Closing one of them stops its child.
+    /// A child stops when its stdin is closed.
     stdins: Vec<ChildStdin>,
     pids: Vec<(NodeId, u32)>,
-    waiting: FuturesUnordered<Exited>,
+    exits: FuturesUnordered<ExitFuture>,
 }
 
 impl Children {
-    /// Starts all nodes of the plan. If one cannot be started, those already running are stopped.
+    /// Starts all nodes of the plan. If a node cannot be started, the nodes that already run are stopped.
     pub(super) fn start(plan: &Plan) -> Result<Self, Failure> {
-        let mut children = Self { stdins: vec![], pids: vec![], waiting: FuturesUnordered::new() };
+        let mut children = Self { stdins: vec![], pids: vec![], exits: FuturesUnordered::new() };
         for node in &plan.nodes {
             let mut child = spawn(plan, node)?;
             children.stdins.extend(child.stdin.take());
             children.pids.extend(child.id().map(|pid| (node.id.clone(), pid)));
-            children.waiting.push(wait(node.id.clone(), child));
+            children.exits.push(wait(node.id.clone(), child));
         }
         Ok(children)
     }
 
-    /// Waits for the next node to exit; forever, if none is left.
+    /// Waits for the next node to exit; forever, if no node is left.
     pub(super) async fn exited(&mut self) -> (NodeId, String) {
-        match self.waiting.next().await {
+        match self.exits.next().await {
             Some((node, status)) => {
                 self.pids.retain(|(running, _)| *running != node);
                 (node, status.to_string())
@@ -71,7 +71,7 @@ impl Children {
 
     /// The number of running nodes.
     pub(super) fn running(&self) -> usize {
-        self.waiting.len()
+        self.exits.len()
     }
 
     /// The process id of a running node.
@@ -79,13 +79,13 @@ impl Children {
         self.pids.iter().find(|(running, _)| running == node).map(|(_, pid)| *pid)
     }
 
-    /// Asks all nodes to leave, and kills the remaining ones after [`STOP_TIMEOUT`] or once `hurry` completes.
-    pub(super) async fn stop(mut self, hurry: impl Future<Output = ()>) {
+    /// Sends SIGTERM to all nodes, and kills the remaining nodes after [`STOP_TIMEOUT`] or once `kill_now` completes.
+    pub(super) async fn stop(mut self, kill_now: impl Future<Output = ()>) {
         self.signal(Signal::TERM);
         tokio::select! {
             () = self.all_exited() => return,
             () = tokio::time::sleep(STOP_TIMEOUT) => {}
-            () = hurry => {}
+            () = kill_now => {}
         }
         self.signal(Signal::KILL);
         self.all_exited().await;
@@ -125,7 +125,7 @@ fn spawn(plan: &Plan, node: &PlannedNode) -> Result<Child, Failure> {
     Ok(child.with_context(|| format!("cannot start {}", node.id))?)
 }
 
-fn wait(node: NodeId, mut child: Child) -> Exited {
+fn wait(node: NodeId, mut child: Child) -> ExitFuture {
     Box::pin(async move {
         // Waiting for a child fails only if it was already reaped, so it has exited.
         let status = child.wait().await.unwrap_or_default();
@@ -158,8 +158,8 @@ fn with_tail(mut failure: Failure, plan: &Plan, node: &NodeId) -> Failure {
 
 fn tail(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(TAIL_LINES)..];
-    shown.iter().map(|line| format!("  | {line}")).collect::<Vec<_>>().join("\n")
+    let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES)..];
+    last_lines.iter().map(|line| format!("  | {line}")).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
@@ -178,10 +178,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_shown_from_its_end() {
+    fn only_the_end_of_a_log_is_printed() {
         let log: String = (1..=20).map(|line| format!("line {line}\n")).collect();
-        let shown = tail(&log);
-        assert!(shown.starts_with("  | line 6\n") && shown.ends_with("  | line 20"), "{shown}");
+        let last_lines = tail(&log);
+        assert!(
+            last_lines.starts_with("  | line 6\n") && last_lines.ends_with("  | line 20"),
+            "{last_lines}"
+        );
         assert_eq!(tail(""), "");
     }
 }

@@ -27,9 +27,10 @@ struct Call {
     method: &'static str,
     entry_node: String,
     served_by: String,
-    answer: serde_json::Value,
+    #[serde(rename = "answer")]
+    response: serde_json::Value,
     #[serde(skip)]
-    answer_text: String,
+    response_text: String,
 }
 
 /// The running cluster.
@@ -47,19 +48,19 @@ pub(super) struct Screen {
     page: String,
     /// The working directory, relative to which paths are shown.
     #[serde(skip)]
-    from: PathBuf,
+    working_dir: PathBuf,
 }
 
 impl Screen {
-    /// `current`: whether the context of the cluster is the current one; `None` if there is none.
+    /// `is_current_context` says whether the cluster's context is the current context; `None` if no context was saved.
     pub(super) fn new(
         plan: &Plan,
         children: &Children,
         call: RoutedCall,
         elapsed: Duration,
-        current: Option<bool>,
+        is_current_context: Option<bool>,
     ) -> Self {
-        let from = std::env::current_dir().unwrap_or_default();
+        let working_dir = std::env::current_dir().unwrap_or_default();
         let nodes = plan.nodes.iter().map(|node| RunningNode {
             node_id: node.id.to_string(),
             role: node.role.as_str(),
@@ -78,12 +79,12 @@ impl Screen {
                 method: call.method,
                 entry_node: call.entry,
                 served_by: call.served_by,
-                answer: serde_json::from_str(&call.response).unwrap_or_default(),
-                answer_text: call.response,
+                response: serde_json::from_str(&call.response).unwrap_or_default(),
+                response_text: call.response,
             },
-            next: next(plan, &program, &from, current),
+            next: next_commands(plan, &program, &working_dir, is_current_context),
             page: format!("https://{}/ui", plan.coordinator().address),
-            from,
+            working_dir,
         }
     }
 
@@ -105,17 +106,17 @@ impl Screen {
             self.cluster_id,
             self.nodes.len(),
             output.render(&table),
-            shortened(&self.directory.join("NODE/config.yaml"), &self.from),
-            shortened(&self.directory.join("NODE/node.log"), &self.from),
+            shortened(&self.directory.join("NODE/config.yaml"), &self.working_dir),
+            shortened(&self.directory.join("NODE/node.log"), &self.working_dir),
             self.listener,
             call.entry_node,
             call.method,
             call.entry_node,
             call.served_by,
-            call.answer_text,
+            call.response_text,
         );
         if !once {
-            text.push_str(&format!("\nTry in another terminal, in {}:\n\n", self.from.display()));
+            text.push_str(&format!("\nTry in another terminal, in {}:\n\n", self.working_dir.display()));
             for command in &self.next {
                 text.push_str(&format!("  {command}\n"));
             }
@@ -129,21 +130,27 @@ impl Screen {
     }
 }
 
-/// The commands to paste, in order. `current` says whether the context `dev` is the current one; `None` if it was not saved.
-fn next(plan: &Plan, program: &Path, from: &Path, current: Option<bool>) -> Vec<String> {
-    let file = |path: PathBuf| quoted(&shortened(&path, from));
+/// The commands to paste, in order. `is_current_context` says whether the context `dev` is the current one; `None` if it was not
+/// saved.
+fn next_commands(
+    plan: &Plan,
+    program: &Path,
+    working_dir: &Path,
+    is_current_context: Option<bool>,
+) -> Vec<String> {
+    let file = |path: PathBuf| quoted(&shortened(&path, working_dir));
     let endpoint = plan.coordinator().address;
     let ca = plan.certificate("ca");
     let cert = plan.certificate("admin");
     let key = plan.key("admin");
-    let mut name = shortened(program, from);
+    let mut name = shortened(program, working_dir);
     // A shell would look up a bare name on PATH.
     if program.is_absolute() && !name.contains('/') {
         name = format!("./{name}");
     }
     let mut program = quoted(&name);
     let mut commands = Vec::new();
-    match current {
+    match is_current_context {
         Some(true) => {}
         Some(false) => program.push_str(" --context dev"),
         None => {
@@ -164,16 +171,16 @@ fn program() -> PathBuf {
     let name = PathBuf::from("p2pctl");
     let Ok(path) = std::env::current_exe() else { return name };
     let directories = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&directories)
+    let on_path = std::env::split_paths(&directories)
         .map(|directory| directory.join(&name))
         .find(|file| file.is_file());
-    let is_this = found.and_then(|file| file.canonicalize().ok()).is_some_and(|file| file == path);
-    if is_this { name } else { path }
+    let is_this_program = on_path.and_then(|file| file.canonicalize().ok()).is_some_and(|file| file == path);
+    if is_this_program { name } else { path }
 }
 
-/// The path relative to `from`, if it is below.
-fn shortened(path: &Path, from: &Path) -> String {
-    path.strip_prefix(from).unwrap_or(path).display().to_string()
+/// The path relative to `working_dir`, if the path lies below that directory.
+fn shortened(path: &Path, working_dir: &Path) -> String {
+    path.strip_prefix(working_dir).unwrap_or(path).display().to_string()
 }
 
 #[cfg(test)]
@@ -183,7 +190,9 @@ mod tests {
     #[test]
     fn the_commands_are_short_and_can_be_pasted() {
         let plan = Plan::new(Path::new("/home/me/my cluster"), 2, 8001).expect("a plan");
-        let next = |program: &str, current| next(&plan, Path::new(program), Path::new("/home/me"), current);
+        let next = |program: &str, is_current_context| {
+            next_commands(&plan, Path::new(program), Path::new("/home/me"), is_current_context)
+        };
         assert_eq!(
             next("/home/me/bin/p2pctl", None),
             [

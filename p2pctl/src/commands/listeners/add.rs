@@ -1,6 +1,6 @@
 //! `p2pctl listeners add`
 
-use super::{KEY, address, await_protocol, of_policy, report, target};
+use super::{KEY, address, await_protocol, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -78,9 +78,9 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     }
     let mut edit = args.edit.open(KEY, session).await?;
     // The listener that has the port already is changed; otherwise one is appended.
-    let found =
+    let overlapping =
         edit.config.listeners.iter().enumerate().find(|(_, listener)| listener.overlaps(args.listen.socket));
-    let (index, existing) = match found {
+    let (index, existing) = match overlapping {
         Some((index, listener)) => (index, Some(listener.clone())),
         None => (edit.items.len(), None),
     };
@@ -88,33 +88,33 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     if let Some(listener) = existing {
         check_overlap(args, listener)?;
     }
-    let protocol = protocol(args, existing, session).await?;
-    let wanted = Wanted::new(args, protocol, existing);
+    let protocol = resolve_protocol(args, existing, session).await?;
+    let desired = DesiredListener::new(args, protocol, existing);
     if let Some(listener) = existing
-        && listener.target() != wanted.target
+        && listener.target() != desired.target
     {
         return Err(port_taken(listener, edit.config.drop_in_of(KEY, index)));
     }
 
     if existing.is_none_or(|listener| !listener.covers(args.listen.socket)) {
-        check_policy(&wanted, &args.edit, session).await?;
+        check_policy(&desired, &args.edit, session).await?;
     }
 
     if existing.is_none() {
         edit.items.push(Value::Mapping(Mapping::new()));
     }
-    for (field, value) in changed_fields(args, wanted.service, protocol, existing) {
+    for (field, value) in changed_fields(args, desired.service, protocol, existing) {
         edit.item_mut(index)?[field] = value;
     }
     let node = edit.config.node_id.clone();
     let change = edit.commit(session, output).await?;
     if existing.is_some() && args.edit.reloads() {
-        check_open(wanted.listen, session).await?;
+        check_open(desired.listen, session).await?;
     }
 
-    report(&change, &wanted.sentence(), &args.edit, output)?;
+    report(&change, &desired.description(), &args.edit, output)?;
     if !args.edit.dry_run {
-        for note in notes(args, &wanted, existing, &node) {
+        for note in notes(args, &desired, existing, &node) {
             output.note(&note);
         }
     }
@@ -122,18 +122,18 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
 }
 
 /// The listener as it is after the command.
-struct Wanted<'a> {
-    /// The address that was asked for, or that of the existing listener if it includes that.
+struct DesiredListener<'a> {
+    /// The requested address, or the address of the existing listener if that listener covers the requested address.
     listen: SocketAddr,
     protocol: Protocol,
-    /// The only service that it reaches. A listener for gRPC has none, because it reaches all.
+    /// The only service that the listener reaches; `None` for a gRPC listener, which reaches all services.
     service: Option<&'a ServiceName>,
-    /// The full name or pattern of what it reaches.
+    /// The full name or pattern of the services that the listener reaches.
     target: String,
     workload: Option<&'a NodeId>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> DesiredListener<'a> {
     fn new(args: &'a AddArgs, protocol: Protocol, existing: Option<&'a Listener>) -> Self {
         let mut listen = args.listen.socket;
         let mut workload = args.workload.as_ref();
@@ -147,7 +147,7 @@ impl<'a> Wanted<'a> {
         Self { listen, protocol, service, target: target(args.namespace.as_ref(), service), workload }
     }
 
-    fn sentence(&self) -> String {
+    fn description(&self) -> String {
         let Self { listen, target, .. } = self;
         match self.service {
             Some(_) => format!("{listen} leads to {target} ({})", self.protocol.as_str()),
@@ -156,55 +156,61 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// The refusal of a port whose `listener` leads elsewhere. `listeners remove` cannot close one that comes from a `drop_in`.
+/// The refusal of a port whose `listener` leads elsewhere. `listeners remove` cannot close a listener that comes from a
+/// `drop_in`.
 fn port_taken(listener: &Listener, drop_in: Option<&str>) -> Failure {
     let listen = listener.listen;
-    let taken = format!("{listen} already leads to {}", listener.target());
+    let message = format!("{listen} already leads to {}", listener.target());
     match drop_in {
-        Some(file) => Failure::other(format!("{taken}, in {file}")).hint("Choose another port"),
-        None => Failure::other(taken)
+        Some(file) => Failure::other(format!("{message}, in {file}")).hint("Choose another port"),
+        None => Failure::other(message)
             .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")),
     }
 }
 
 /// Refuses to take the port of a listener of the policy that leads elsewhere, whose clients would be cut off.
 async fn check_policy(
-    wanted: &Wanted<'_>,
+    desired: &DesiredListener<'_>,
     options: &ListOptions,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
-    let declared = of_policy(options, session).await;
+    let declared = policy_listeners(options, session).await;
     match declared
         .iter()
-        .find(|listener| listener.overlaps(wanted.listen) && listener.target() != wanted.target)
+        .find(|listener| listener.overlaps(desired.listen) && listener.target() != desired.target)
     {
         Some(other) => {
-            let taken =
+            let message =
                 format!("{} already leads to {}, in the cluster's policy", other.listen, other.target());
-            Err(Failure::other(taken).hint("Choose another port"))
+            Err(Failure::other(message).hint("Choose another port"))
         }
         None => Ok(()),
     }
 }
 
-/// What the listener has lost, whom it admits, and what to do next.
-fn notes(args: &AddArgs, wanted: &Wanted<'_>, existing: Option<&Listener>, node: &NodeId) -> Vec<String> {
+/// Notes on the settings that the listener has lost, on the clients that it admits, and on what to do next.
+fn notes(
+    args: &AddArgs,
+    desired: &DesiredListener<'_>,
+    existing: Option<&Listener>,
+    node: &NodeId,
+) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(before) = existing {
-        for what in replaced(args, wanted.protocol, before) {
-            notes.push(format!("Replaced {what}."));
+    if let Some(existing) = existing {
+        for setting in replaced_settings(args, desired.protocol, existing) {
+            notes.push(format!("Replaced {setting}."));
         }
     }
-    if wanted.listen != args.listen.socket {
+    if desired.listen != args.listen.socket {
         notes.push(format!(
             "It includes {}. To narrow it, first run `p2pctl listeners remove --listen {}`.",
-            args.listen.socket, wanted.listen
+            args.listen.socket, desired.listen
         ));
     }
-    notes.extend(exposure(wanted.listen, wanted.workload));
+    notes.extend(exposure_notes(desired.listen, desired.workload));
     // A listener without a name may serve only Prometheus, which needs no rule.
     if args.name.is_some() {
-        let next = next_command(args, wanted.workload, node.as_str());
+        let next = next_command(args, desired.workload, node.as_str());
         notes.push(format!("If no rule admits its clients yet, run as an admin: {next}"));
     }
     notes
@@ -223,8 +229,8 @@ fn check_overlap(args: &AddArgs, existing: &Listener) -> Result<(), Failure> {
     .hint(&format!("Choose another port, or run `p2pctl listeners remove --listen {listen}`")))
 }
 
-/// Whom a listener beyond loopback admits.
-fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
+/// Notes on the clients that a listener admits, if it listens beyond loopback.
+fn exposure_notes(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
     let ip = listen.ip().to_canonical();
     if ip.is_loopback() {
         return Vec::new();
@@ -237,7 +243,7 @@ fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
          without --workload knows containers by their bridge instead."
     )];
     if let Ok(Some(interface)) = Interface::with_address(ip)
-        && interface.has_default_route().is_ok_and(|has| has)
+        && interface.has_default_route().unwrap_or(false)
     {
         notes.push(format!(
             "warning: the interface with {ip} has the default route, so other machines get the rights of {workload} without credentials"
@@ -246,9 +252,10 @@ fn exposure(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> {
     notes
 }
 
-/// Finds out what the service speaks. Its providers decide; without any, `--protocol` or the existing listener does. If neither
-/// says, this waits for a provider. With `--no-reload`, the node is asked only if neither says.
-async fn protocol(
+/// Determines the protocol of the service. Its providers decide. Without a provider, `--protocol` or the existing listener is the
+/// fallback, and without a fallback this waits for a provider. With `--no-reload`, the node is contacted only if there is no
+/// fallback.
+async fn resolve_protocol(
     args: &AddArgs,
     existing: Option<&Listener>,
     session: &Session<'_>,
@@ -258,7 +265,7 @@ async fn protocol(
     }
     let name = target(args.namespace.as_ref(), args.name.as_ref());
     let mut fallback = args.protocol;
-    // A repeat must also succeed while the service is down.
+    // A repeated command must also succeed while the service is down.
     if fallback.is_none()
         && let Some(listener) = existing
         && listener.target() == name
@@ -291,7 +298,8 @@ fn changed_fields(
     existing: Option<&Listener>,
 ) -> Vec<(&'static str, Value)> {
     let mut fields = Vec::new();
-    if existing.is_none_or(|listener| is_widened(listener, args.listen)) {
+    let needs_address = existing.is_none_or(|listener| is_widened(listener, args.listen));
+    if needs_address {
         fields.push(("listen", Value::from(args.listen.to_string())));
     }
     if existing.is_none() {
@@ -303,7 +311,8 @@ fn changed_fields(
         }
     }
     // An entry with a service and without a protocol is for TCP.
-    if service.is_some() && protocol != existing.map_or(Protocol::Tcp, |listener| listener.protocol) {
+    let current_protocol = existing.map_or(Protocol::Tcp, |listener| listener.protocol);
+    if service.is_some() && protocol != current_protocol {
         fields.push(("protocol", protocol.as_str().into()));
     }
     if let Some(workload) = &args.workload
@@ -311,7 +320,8 @@ fn changed_fields(
     {
         fields.push(("workload", workload.as_str().into()));
     }
-    if !args.hosts.is_empty() && existing.is_none_or(|listener| listener.hosts != args.hosts) {
+    let has_same_hosts = existing.is_some_and(|listener| listener.hosts == args.hosts);
+    if !args.hosts.is_empty() && !has_same_hosts {
         fields.push(("hosts", args.hosts.clone().into()));
     }
     let allowed = existing.map_or(&[][..], |listener| &listener.allowed_origins);
@@ -322,24 +332,24 @@ fn changed_fields(
     fields
 }
 
-/// Describes what the listener had `before`, and loses by this command.
-fn replaced(args: &AddArgs, protocol: Protocol, before: &Listener) -> Vec<String> {
+/// Describes the settings of the `existing` listener that this command replaces.
+fn replaced_settings(args: &AddArgs, protocol: Protocol, existing: &Listener) -> Vec<String> {
     let mut lost = Vec::new();
-    for host in &before.hosts {
-        let is_kept =
+    for host in &existing.hosts {
+        let is_retained =
             args.hosts.is_empty() || args.hosts.iter().any(|given| given.eq_ignore_ascii_case(host));
-        if !is_kept {
+        if !is_retained {
             lost.push(format!("the name {host}; to keep it, add --host {}", quoted(host)));
         }
     }
-    if let Some(old) = &before.workload
+    if let Some(old) = &existing.workload
         && let Some(new) = &args.workload
         && new != old
     {
         lost.push(format!("the workload {old}"));
     }
-    if protocol != before.protocol {
-        lost.push(format!("the protocol {}", before.protocol.as_str()));
+    if protocol != existing.protocol {
+        lost.push(format!("the protocol {}", existing.protocol.as_str()));
     }
     lost
 }
@@ -420,12 +430,13 @@ mod tests {
 
     #[test]
     fn a_listener_loses_only_what_a_flag_replaces() {
-        assert!(replaced(&args(""), Protocol::Http, &listener()).is_empty());
+        assert!(replaced_settings(&args(""), Protocol::Http, &listener()).is_empty());
         assert!(
-            replaced(&args("--host OLD.example --workload shop"), Protocol::Http, &listener()).is_empty()
+            replaced_settings(&args("--host OLD.example --workload shop"), Protocol::Http, &listener())
+                .is_empty()
         );
         assert_eq!(
-            replaced(&args("--host new.example --workload cron"), Protocol::Tcp, &listener()),
+            replaced_settings(&args("--host new.example --workload cron"), Protocol::Tcp, &listener()),
             [
                 "the name old.example; to keep it, add --host old.example",
                 "the workload shop",

@@ -10,7 +10,7 @@ use p2p_proto::v1::ListenerInfo;
 use p2p_types::unix::{relative, unix_now};
 
 /// The most providers that a row names, unless the table is wide.
-const PROVIDERS_SHOWN: usize = 3;
+const PROVIDERS_LISTED_MAX: usize = 3;
 
 /// Lists the listeners of the connected node, with providers, connections and refusals
 ///
@@ -42,9 +42,9 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
             "REFUSED",
             "LAST REFUSAL",
         ]);
-        let shown = if matches!(detail, Detail::Wide) { usize::MAX } else { PROVIDERS_SHOWN };
+        let providers_max = if matches!(detail, Detail::Wide) { usize::MAX } else { PROVIDERS_LISTED_MAX };
         for listener in &stats.listeners {
-            table.row(row(listener, shown).iter().map(|text| printable(text).into()).collect());
+            table.row(row(listener, providers_max).iter().map(|text| printable(text).into()).collect());
         }
         table
     })?;
@@ -68,7 +68,7 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
     Ok(Exit::Success)
 }
 
-/// What clients connect to: the listener's name and port if that name resolves, or else its address.
+/// The host and port that clients connect to: the listener's name and port if that name resolves, or else its address.
 fn authority(listener: &ListenerInfo) -> String {
     let has_name = !listener.name.is_empty() && listener.name_problem.is_empty();
     match listener.listen.rsplit_once(':') {
@@ -77,10 +77,10 @@ fn authority(listener: &ListenerInfo) -> String {
     }
 }
 
-fn row(listener: &ListenerInfo, providers_shown: usize) -> [String; 8] {
+fn row(listener: &ListenerInfo, providers_max: usize) -> [String; 8] {
     let service = if listener.service.is_empty() { "*" } else { &listener.service };
     let dot = if listener.namespace.is_empty() { "" } else { "." };
-    let named = &listener.providers[..listener.providers.len().min(providers_shown)];
+    let named = &listener.providers[..listener.providers.len().min(providers_max)];
     let providers = match listener.provider_count.saturating_sub(named.len() as u64) {
         0 => named.join(","),
         more => format!("{} and {more} more", named.join(",")),

@@ -43,9 +43,9 @@ pub(super) fn address(text: &str) -> Result<ListenAddress, &'static str> {
     address.ok_or("expected a port from 1 to 65535, localhost:PORT or IP:PORT")
 }
 
-/// The listeners that the running node has from the policy. There are none if the command leaves the node alone, or the node
-/// does not say: the file can be edited all the same.
-async fn of_policy(options: &ListOptions, session: &Session<'_>) -> Vec<Listener> {
+/// The listeners that the running node has from the policy. The list is empty if the command does not reload the node, or the
+/// node does not respond: the file can still be edited.
+async fn policy_listeners(options: &ListOptions, session: &Session<'_>) -> Vec<Listener> {
     if !options.reloads() {
         return Vec::new();
     }
@@ -76,7 +76,7 @@ pub(super) fn service_for<'a>(services: &'a [ServiceInfo], name: &str) -> Option
     grpc_services.find(|service| covers(&service.name, name) || covers(name, &service.name))
 }
 
-/// What the service or pattern with this full name speaks, if it has a provider.
+/// The protocol of the service or pattern with this full name, if it has a provider.
 pub(super) fn protocol_of(services: &[ServiceInfo], name: &str) -> Option<Protocol> {
     Some(service_for(services, name)?.protocol.parse().unwrap_or(Protocol::Grpc))
 }
@@ -88,7 +88,7 @@ pub(super) async fn is_grpc_service(name: &str, session: &Session<'_>) -> Result
     Ok(protocol_of(&services, name) == Some(Protocol::Grpc))
 }
 
-/// Prints a change, after which `state` holds.
+/// Prints a change. `state` describes the listener after the change.
 fn report(change: &ListChange, state: &str, options: &ListOptions, output: &Output) -> Result<(), Failure> {
     output.object("ListenerChange", change, |_| match (change.changed, options.dry_run) {
         (true, true) => change.diff.clone(),

@@ -1,4 +1,4 @@
-//! Finds out what the service of a new listener speaks.
+//! Determines the protocol of a new listener's service.
 
 use super::protocol_of;
 use crate::{error::Failure, session::Session};
@@ -7,11 +7,11 @@ use p2p_proto::v1::ServiceInfo;
 use p2p_types::{Protocol, suggest::nearest};
 use std::time::{Duration, Instant};
 
-/// The pause between looks for a service that was registered elsewhere a moment ago.
+/// The interval between lookups of a service that was registered elsewhere a moment ago.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The protocol of the providers of `name`, which must be the `given` one; without any, the `fallback`. Without that either,
-/// this waits for a provider.
+/// The protocol of the providers of `name`, or the `fallback` if there is no provider. Without a fallback, this waits for a
+/// provider. Fails if the result differs from the `given` protocol.
 pub(crate) async fn await_protocol(
     name: &str,
     given: Option<Protocol>,
@@ -35,7 +35,7 @@ pub(crate) async fn await_protocol(
     }
 }
 
-/// Suggests the same name in a namespace, or else a similar one.
+/// Suggests the same name in a namespace, or else a similar name.
 fn not_provided(name: &str, services: &[ServiceInfo]) -> Failure {
     let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
     let in_namespace = names.iter().copied().find(|candidate| candidate.ends_with(&format!(".{name}")));

@@ -1,6 +1,6 @@
 //! `p2pctl listeners remove`
 
-use super::{KEY, address, is_grpc_service, of_policy, report, target};
+use super::{KEY, address, is_grpc_service, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, policy, services},
     error::{Exit, Failure, Outcome},
@@ -12,7 +12,7 @@ use p2p_config::Listener;
 use p2p_types::{ServiceName, host_name::HostName, namespace::Namespace};
 use std::net::SocketAddr;
 
-const HOW_IN_POLICY: &str =
+const POLICY_ADVICE: &str =
     "To close a listener of the policy on all its nodes, repeat this command with --policy, as an admin";
 
 /// Closes the listeners of a service, or the listener at an address
@@ -57,21 +57,24 @@ fn socket_address(text: &str) -> Result<SocketAddr, &'static str> {
 }
 
 impl RemoveArgs {
-    /// Whether `listener` leads to the named service, or none is named.
-    fn names(&self, listener: &Listener) -> bool {
+    /// Whether `listener` leads to the named service, or the command names no service.
+    fn matches_service(&self, listener: &Listener) -> bool {
         self.name.is_none() || target(self.namespace.as_ref(), self.name.as_ref()) == listener.target()
     }
 
     /// Whether `listener` leads to all services of the namespace.
-    fn shares(&self, listener: &Listener) -> bool {
+    fn is_shared_listener(&self, listener: &Listener) -> bool {
         listener.service.is_none() && listener.namespace == self.namespace
     }
 
     /// Whether the command is to remove `listener`.
-    fn means(&self, listener: &Listener) -> bool {
+    fn selects(&self, listener: &Listener) -> bool {
         match self.listen {
-            Some(listen) => listen == listener.listen && (self.names(listener) || self.shares(listener)),
-            None => self.names(listener),
+            Some(listen) => {
+                listen == listener.listen
+                    && (self.matches_service(listener) || self.is_shared_listener(listener))
+            }
+            None => self.matches_service(listener),
         }
     }
 }
@@ -89,15 +92,15 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     let mut shared = None;
     // The loop goes backwards, so that a removal leaves the remaining indices valid.
     for (index, listener) in listeners.iter().enumerate().rev() {
-        if args.means(listener) {
+        if args.selects(listener) {
             // This fails for a listener of a drop-in.
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);
             removed.push(listener.listen);
-        } else if args.shares(listener) && args.listen.is_none() {
+        } else if args.is_shared_listener(listener) && args.listen.is_none() {
             shared = Some(listener.listen);
-        } else if args.names(listener)
+        } else if args.matches_service(listener)
             && let Some(listen) = args.listen
             && listener.covers(listen)
         {
@@ -114,27 +117,28 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     }
     if removed.is_empty()
         && let Some(listener) =
-            of_policy(&args.edit, session).await.iter().find(|listener| args.means(listener))
+            policy_listeners(&args.edit, session).await.iter().find(|listener| args.selects(listener))
     {
         let refusal = format!("the listener {} comes from the cluster's policy", listener.listen);
-        return Err(Failure::other(refusal).hint(HOW_IN_POLICY));
+        return Err(Failure::other(refusal).hint(POLICY_ADVICE));
     }
     let change = edit.commit(session, output).await?;
-    // A listener of the policy shows only once the node's own has made way.
-    let mut remaining = if removed.is_empty() { Vec::new() } else { of_policy(&args.edit, session).await };
-    remaining.retain(|listener| args.means(listener));
+    // A listener of the policy opens only once the node's own listener has freed the port.
+    let mut remaining =
+        if removed.is_empty() { Vec::new() } else { policy_listeners(&args.edit, session).await };
+    remaining.retain(|listener| args.selects(listener));
     if !remaining.is_empty() {
         report(&change, &state_with_policy(&removed, &remaining), &args.edit, output)?;
-        output.note(HOW_IN_POLICY);
+        output.note(POLICY_ADVICE);
         return Ok(Exit::Success);
     }
-    let of = name.map(|name| format!(" for {name}")).unwrap_or_default();
-    let at = args.listen.map(|listen| format!(" at {listen}")).unwrap_or_default();
-    report(&change, &format!("there is no listener{of}{at}"), &args.edit, output)?;
+    let for_service = name.map(|name| format!(" for {name}")).unwrap_or_default();
+    let at_address = args.listen.map(|listen| format!(" at {listen}")).unwrap_or_default();
+    report(&change, &format!("there is no listener{for_service}{at_address}"), &args.edit, output)?;
     Ok(Exit::Success)
 }
 
-/// What has become of each of the `removed` listeners, and which others are `remaining` in the policy.
+/// Describes what has become of each of the `removed` listeners, and which other listeners are `remaining` in the policy.
 fn state_with_policy(removed: &[SocketAddr], remaining: &[Listener]) -> String {
     let mut parts = Vec::new();
     for listen in removed {
@@ -150,7 +154,7 @@ fn state_with_policy(removed: &[SocketAddr], remaining: &[Listener]) -> String {
     parts.join("; ")
 }
 
-/// Fails if `name` is a gRPC service, which has no listener of its own, and would stay reachable through the `shared` one.
+/// Fails if `name` is a gRPC service, which has no listener of its own, and would stay reachable through the `shared` listener.
 async fn refuse_grpc_service(name: &str, shared: SocketAddr, session: &Session<'_>) -> Result<(), Failure> {
     if is_grpc_service(name, session).await? {
         return Err(Failure::usage(format!("{name} shares its listener with all gRPC and HTTP services"))

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The suffixes that a sample's name may add to that of its family.
+/// The suffixes that a sample's name may add to the name of its family.
 const SUFFIXES: [&str; 7] = ["", "_total", "_bucket", "_sum", "_count", "_created", "_info"];
 
 /// One metric family.
@@ -13,7 +13,7 @@ pub(super) struct Family {
     r#type: String,
     help: String,
     samples: Vec<Sample>,
-    /// Its lines, unchanged.
+    /// The family's lines, unchanged.
     #[serde(skip)]
     pub(super) text: String,
 }
@@ -29,12 +29,12 @@ struct Sample {
 impl Family {
     /// Whether `name` is the name of the family or of one of its samples.
     pub(super) fn is_called(&self, name: &str) -> bool {
-        is_in(name, &self.name) || self.name.strip_suffix("_total") == Some(name)
+        belongs_to(name, &self.name) || self.name.strip_suffix("_total") == Some(name)
     }
 }
 
-/// Whether `name` is that of `family`, with one of the [`SUFFIXES`].
-fn is_in(name: &str, family: &str) -> bool {
+/// Whether `name` is the name of `family`, followed by one of the [`SUFFIXES`].
+fn belongs_to(name: &str, family: &str) -> bool {
     name.strip_prefix(family).is_some_and(|rest| SUFFIXES.contains(&rest))
 }
 
@@ -42,9 +42,9 @@ fn is_in(name: &str, family: &str) -> bool {
 pub(super) fn parse(text: &str) -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for line in text.lines() {
-        if let Some((word, name, rest)) = meta(line) {
+        if let Some(Metadata { keyword, name, rest }) = parse_metadata(line) {
             let family = family_of(&mut families, name, |family| family.name == name);
-            match word {
+            match keyword {
                 "HELP" => family.help = rest.to_owned(),
                 "TYPE" => family.r#type = rest.to_owned(),
                 _ => {}
@@ -53,7 +53,7 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
             family.text.push('\n');
         } else if let Some(sample) = sample(line) {
             let name = sample.name.clone();
-            let family = family_of(&mut families, &name, |family| is_in(&name, &family.name));
+            let family = family_of(&mut families, &name, |family| belongs_to(&name, &family.name));
             family.text.push_str(line);
             family.text.push('\n');
             family.samples.push(sample);
@@ -62,7 +62,7 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
     families
 }
 
-/// The last family if it fits, or a new one: the lines of a family are contiguous.
+/// The last family if it fits, or else a new family: the lines of a family are contiguous.
 fn family_of<'a>(
     families: &'a mut Vec<Family>,
     name: &str,
@@ -74,11 +74,19 @@ fn family_of<'a>(
     families.last_mut().expect("one was just pushed unless the last one fits")
 }
 
+/// A line that describes a family.
+struct Metadata<'a> {
+    /// HELP, TYPE or UNIT.
+    keyword: &'a str,
+    name: &'a str,
+    rest: &'a str,
+}
+
 /// Parses `# HELP name rest`; TYPE and UNIT likewise.
-fn meta(line: &str) -> Option<(&str, &str, &str)> {
-    let (word, rest) = line.strip_prefix("# ")?.split_once(' ')?;
+fn parse_metadata(line: &str) -> Option<Metadata<'_>> {
+    let (keyword, rest) = line.strip_prefix("# ")?.split_once(' ')?;
     let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-    ["HELP", "TYPE", "UNIT"].contains(&word).then_some((word, name, rest))
+    ["HELP", "TYPE", "UNIT"].contains(&keyword).then_some(Metadata { keyword, name, rest })
 }
 
 /// `name{label="value",...} value [timestamp] [# exemplar]`
@@ -159,7 +167,7 @@ untyped 7
     }
 
     #[test]
-    fn a_family_answers_to_its_name_and_its_samples_names() {
+    fn a_family_matches_its_name_and_its_samples_names() {
         let families = parse(TEXT);
         for name in ["p2p_calls", "p2p_calls_total"] {
             assert!(families[0].is_called(name), "{name}");

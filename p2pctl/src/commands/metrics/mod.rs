@@ -33,14 +33,14 @@ pub(crate) async fn run(args: &MetricsArgs, session: &Session<'_>, output: &Outp
         return Err(response.failure("its metrics", session));
     }
     let families = exposition::parse(&response.body);
-    let chosen = match &args.name {
+    let selected = match &args.name {
         Some(name) => vec![find(&families, name)?],
         None => families.iter().collect(),
     };
     if output.format().is_structured() {
-        output.list("MetricList", &chosen, |_| crate::output::table::Table::default())?;
+        output.list("MetricList", &selected, |_| crate::output::table::Table::default())?;
     } else {
-        output.data(&printable(&chosen.iter().map(|family| family.text.as_str()).collect::<String>()))?;
+        output.data(&printable(&selected.iter().map(|family| family.text.as_str()).collect::<String>()))?;
     }
     Ok(Exit::Success)
 }
@@ -49,7 +49,7 @@ fn find<'a>(families: &'a [Family], name: &str) -> Result<&'a Family, Failure> {
     families.iter().find(|family| family.is_called(name)).ok_or_else(|| {
         let known = families.iter().map(|family| family.name.as_str());
         let hint = match p2p_types::suggest::nearest(name, known) {
-            Some(near) => format!("Did you mean {near}?"),
+            Some(similar) => format!("Did you mean {similar}?"),
             None => "`p2pctl metrics` prints all metrics".to_owned(),
         };
         Failure::not_found(format!("the node has no metric {name}")).hint(&hint)

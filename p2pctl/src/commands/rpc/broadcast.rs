@@ -65,7 +65,8 @@ struct NodeResult {
     ok: bool,
     elapsed_ms: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    answer: Option<serde_json::Value>,
+    #[serde(rename = "answer")]
+    response: Option<serde_json::Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<NodeError>,
     /// The response as received, with its number formats and field order.
@@ -94,46 +95,54 @@ pub(crate) async fn run(args: &BroadcastArgs, session: &Session<'_>, output: &Ou
     if !output.format().is_structured() {
         output.data(&output.render(&row(&["NODE", "RESULT", "TIME", "ANSWER"].map(Cell::from))))?;
     }
-    let mut answered = 0_usize;
+    let mut succeeded = 0_usize;
     let mut failed = Vec::new();
     while let Some(response) = session.response(results.next()).await? {
-        let result = read(response);
+        let result = node_result(response);
         output.next("BroadcastResult", &result, |output| output.render(&row(&cells(&result))))?;
-        if result.ok { answered += 1 } else { failed.push(result.node_id) }
+        if result.ok { succeeded += 1 } else { failed.push(result.node_id) }
     }
-    verdict(answered, &failed)
+    verdict(succeeded, &failed)
 }
 
-fn read(response: BroadcastResponse) -> NodeResult {
-    let (answer, error, text) = match response.result {
-        Some(broadcast_response::Result::Json(json)) => (serde_json::from_str(&json).ok(), None, json),
+fn node_result(response: BroadcastResponse) -> NodeResult {
+    let mut result = NodeResult {
+        node_id: response.node,
+        ok: false,
+        elapsed_ms: response.elapsed_ms,
+        response: None,
+        error: None,
+        text: String::new(),
+    };
+    match response.result {
+        Some(broadcast_response::Result::Json(json)) => {
+            result.ok = true;
+            result.response = serde_json::from_str(&json).ok();
+            result.text = json;
+        }
         Some(broadcast_response::Result::Error(error)) => {
             let code = code_label(Code::from_i32(error.code));
             let details = p2p_schema::details::to_json(&error.details, None);
-            (None, Some(NodeError { code, message: error.message.clone(), details }), error.message)
+            result.error = Some(NodeError { code, message: error.message.clone(), details });
+            result.text = error.message;
         }
         Some(broadcast_response::Result::Binary(_)) | None => {
             let message = "the response has an unexpected format".to_owned();
-            (
-                None,
-                Some(NodeError { code: "failure", message: message.clone(), details: Vec::new() }),
-                message,
-            )
+            result.error = Some(NodeError { code: "failure", message: message.clone(), details: Vec::new() });
+            result.text = message;
         }
-    };
-    let node_id = response.node;
-    let elapsed_ms = response.elapsed_ms;
-    NodeResult { node_id, ok: error.is_none(), elapsed_ms, answer, error, text }
+    }
+    result
 }
 
 fn cells(result: &NodeResult) -> [Cell; 4] {
-    let (word, tone) = match &result.error {
+    let (label, tone) = match &result.error {
         None => ("ok", Tone::Good),
         Some(error) => (error.code, Tone::Bad),
     };
     [
         result.node_id.as_str().into(),
-        Cell::new(word, tone),
+        Cell::new(label, tone),
         format!("{}ms", result.elapsed_ms).into(),
         result.text.as_str().into(),
     ]
@@ -142,26 +151,26 @@ fn cells(result: &NodeResult) -> [Cell; 4] {
 /// One row, with the same column widths as all others.
 fn row(cells: &[Cell; 4]) -> Table {
     let mut table = Table::lines("");
-    let [node, result, time, answer] = cells;
+    let [node, result, time, response] = cells;
     table.row(vec![
         node.padded(NODE_WIDTH),
         result.padded(RESULT_WIDTH),
         time.padded(TIME_WIDTH),
-        answer.clone(),
+        response.clone(),
     ]);
     table
 }
 
-/// The outcome of the broadcast, given the number of nodes that `answered` and the ids of those that `failed`.
-fn verdict(answered: usize, failed: &[String]) -> Outcome {
+/// The outcome of the broadcast, given the number of nodes that `succeeded` and the ids of the nodes that `failed`.
+fn verdict(succeeded: usize, failed: &[String]) -> Outcome {
     if failed.is_empty() {
         return Ok(Exit::Success);
     }
-    let all = answered + failed.len();
+    let total = succeeded + failed.len();
     let names = failed.join(", ");
-    Err(match answered {
-        0 => Failure::other(format!("all {all} nodes failed: {names}")),
-        _ => Failure::partial(format!("{} of {all} nodes failed: {names}", failed.len())),
+    Err(match succeeded {
+        0 => Failure::other(format!("all {total} nodes failed: {names}")),
+        _ => Failure::partial(format!("{} of {total} nodes failed: {names}", failed.len())),
     })
 }
 
@@ -176,9 +185,10 @@ mod tests {
 
     #[test]
     fn each_node_has_its_row_and_its_line_of_json() {
-        let good = read(response("worker-1", broadcast_response::Result::Json(r#"{"pid":7}"#.to_owned())));
+        let good =
+            node_result(response("worker-1", broadcast_response::Result::Json(r#"{"pid":7}"#.to_owned())));
         let error = CallError { code: 14, message: "connection\nrefused".to_owned(), ..CallError::default() };
-        let bad = read(response("w2", broadcast_response::Result::Error(error)));
+        let bad = node_result(response("w2", broadcast_response::Result::Error(error)));
         let lines: Vec<String> = [&good, &bad].map(|result| row(&cells(result)).render(false)).to_vec();
         assert_eq!(
             lines,
@@ -198,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_code_says_whether_all_some_or_none_answered() {
+    fn the_exit_code_says_whether_all_some_or_none_succeeded() {
         let number = |outcome: Outcome| outcome.map_or_else(|failure| failure.exit.number(), Exit::number);
         let failed = ["w1".to_owned(), "w2".to_owned()];
         assert_eq!(number(verdict(2, &[])), 0);

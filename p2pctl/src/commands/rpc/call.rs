@@ -72,33 +72,33 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
 pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let connection = session.connect().await?;
     // The lookup of the schema waits for a rate limit; the call itself does not.
-    let unpaced = connection.waiting_for_rate_limits(std::time::Duration::ZERO);
+    let without_waiting = connection.waiting_for_rate_limits(std::time::Duration::ZERO);
     let descriptors = connection.descriptors(args.method.service(), args.method.method());
-    let method = method(session.lookup("p2pctl rpc list", descriptors).await?, &args.method)?;
+    let method = find_method(session.lookup("p2pctl rpc list", descriptors).await?, &args.method)?;
     if matches!(method.output().full_name(), "p2p.v1.IssueTokenResponse" | "p2p.v1.CreateJoinTokenResponse") {
         output.prepare_for_secret()?;
     }
-    let unary = !method.is_client_streaming() && !method.is_server_streaming();
-    let headers = headers(args, unary.then_some(session.global().timeout))?;
-    let (failed, failure) = oneshot::channel();
-    let requests = requests(args, &method, failed)?;
-    let called = async {
-        let responses = unpaced.call_raw(args.method.as_str(), headers, requests);
+    let is_unary = !method.is_client_streaming() && !method.is_server_streaming();
+    let headers = headers(args, is_unary.then_some(session.global().timeout))?;
+    let (failure_sender, failure_receiver) = oneshot::channel();
+    let requests = requests(args, &method, failure_sender)?;
+    let call = async {
+        let responses = without_waiting.call_raw(args.method.as_str(), headers, requests);
         // No progress line while the user may be typing requests.
         let responses =
             if method.is_client_streaming() { responses.await } else { waiting(WAITING, responses).await };
-        let responses = responses.map_err(|error| why(&args.method, &method, error, session))?;
+        let responses = responses.map_err(|error| raw_call_failure(&args.method, &method, error, session))?;
         print(responses, &method, args, session, output).await
     };
     tokio::select! {
         // An invalid request aborts the call: the method must not take the requests before it for the whole stream.
-        Ok(failure) = failure => Err(failure),
-        outcome = called => outcome,
+        Ok(failure) = failure_receiver => Err(failure),
+        outcome = call => outcome,
     }
 }
 
 /// Finds the method `path` in the encoded schema. The failure suggests a similar name.
-fn method(descriptors: Vec<u8>, path: &MethodPath) -> Result<MethodDescriptor, Failure> {
+fn find_method(descriptors: Vec<u8>, path: &MethodPath) -> Result<MethodDescriptor, Failure> {
     let schema = Schema::decode(descriptors).context("the node sent an invalid schema")?;
     schema.method(path).ok_or_else(|| {
         let failure = Failure::not_found(format!("{} has no method {}", path.service(), path.method()));
@@ -133,11 +133,11 @@ fn headers(args: &CallArgs, timeout: Option<Duration>) -> Result<HeaderMap, Fail
     Ok(headers)
 }
 
-/// The encoded requests, as they are read. If reading fails, `failed` receives the reason.
+/// The encoded requests, as they are read. If reading fails, `failure_sender` receives the reason.
 fn requests(
     args: &CallArgs,
     method: &MethodDescriptor,
-    failed: oneshot::Sender<Failure>,
+    failure_sender: oneshot::Sender<Failure>,
 ) -> Result<impl Stream<Item = Bytes> + Send + use<>, Failure> {
     let (sender, receiver) = mpsc::channel(REQUESTS_QUEUE);
     if method.is_client_streaming() {
@@ -146,7 +146,7 @@ fn requests(
         // A detached thread, because stdin may never end.
         std::thread::spawn(move || {
             if let Err(failure) = read_all(&arg, &method, &sender)
-                && failed.send(failure).is_ok()
+                && failure_sender.send(failure).is_ok()
             {
                 // Keeps the sender alive: dropping it would end the stream as if all requests had been sent.
                 std::thread::park();
@@ -187,7 +187,7 @@ async fn print(
     output: &Output,
 ) -> Outcome {
     while let Some(message) =
-        responses.next().await.map_err(|error| why(&args.method, method, error, session))?
+        responses.next().await.map_err(|error| raw_call_failure(&args.method, method, error, session))?
     {
         let json = decode_json(&method.output(), message, MAX_RESPONSE_BYTES);
         let json = json.map_err(|fault| Failure::other(fault.message))?;
@@ -195,32 +195,37 @@ async fn print(
         output.data(&text(&json, output.format(), method.is_server_streaming())?)?;
         // The stream may be endless, or may be about to fail.
         if method.is_server_streaming() && crate::output::READER_GONE.is_cancelled() {
-            return Ok(Exit::Answered(tonic::Code::Cancelled));
+            return Ok(Exit::MethodError(tonic::Code::Cancelled));
         }
     }
     Ok(Exit::Success)
 }
 
-/// Formats a response, as one of a stream or as the only one.
-fn text(json: &str, format: Format, one_of_many: bool) -> Result<String, Failure> {
+/// Formats a response, which is part of a stream if `is_streaming` is set.
+fn text(json: &str, format: Format, is_streaming: bool) -> Result<String, Failure> {
     let json = &json::without_controls(json);
     Ok(match format {
-        Format::Json if one_of_many => format!("{json}\n"),
+        Format::Json if is_streaming => format!("{json}\n"),
         Format::Table | Format::Wide | Format::Json => json::pretty(json) + "\n",
-        Format::Yaml if one_of_many => format!("---\n{}", yaml(json)?),
+        Format::Yaml if is_streaming => format!("---\n{}", yaml(json)?),
         Format::Yaml => yaml(json)?,
     })
 }
 
-/// The failure for an error of the method itself, or for why it was not reached.
-fn why(path: &MethodPath, method: &MethodDescriptor, error: RawError, session: &Session<'_>) -> Failure {
+/// The failure for an error of the method itself, or for an error that kept the call from reaching the method.
+fn raw_call_failure(
+    path: &MethodPath,
+    method: &MethodDescriptor,
+    error: RawError,
+    session: &Session<'_>,
+) -> Failure {
     match error {
         RawError::Call(error) => session.call_failure(&error),
         RawError::Answered { node, status } => {
-            let word = code_label(status.code()).to_uppercase();
-            let message = format!("{path} on {node} returned {word}: {}", printable(status.message()));
+            let label = code_label(status.code()).to_uppercase();
+            let message = format!("{path} on {node} returned {label}: {}", printable(status.message()));
             let details = details::to_json(status.details(), Some(method.parent_pool()));
-            Failure { details, ..Failure::answered(status.code(), message) }
+            Failure { details, ..Failure::method_error(status.code(), message) }
         }
     }
 }
@@ -245,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_stands_alone_or_among_many() {
+    fn responses_of_a_stream_are_formatted_as_a_series() {
         let json = r#"{"message":"hi"}"#;
         assert_eq!(text(json, Format::Table, true).as_deref(), Ok("{\n  \"message\": \"hi\"\n}\n"));
         assert_eq!(text(json, Format::Json, true).as_deref(), Ok("{\"message\":\"hi\"}\n"));

@@ -98,22 +98,22 @@ fn describe(descriptors: &[u8], target: &Target) -> Result<Description, Failure>
     let service = schema
         .service(name)
         .ok_or_else(|| Failure::not_found(format!("the node's schema has no service {name}")))?;
-    let chosen = chosen(&service, target)?;
-    let methods = chosen.iter().map(|provider| method(name, provider)).collect();
-    Ok(Description { service: name.to_owned(), methods, proto: proto_text::service(&service, &chosen) })
+    let selected = select_methods(&service, target)?;
+    let methods = selected.iter().map(|descriptor| method(name, descriptor)).collect();
+    Ok(Description { service: name.to_owned(), methods, proto: proto_text::service(&service, &selected) })
 }
 
 /// The methods of `service` that `target` names: all, or one.
-fn chosen(service: &ServiceDescriptor, target: &Target) -> Result<Vec<MethodDescriptor>, Failure> {
+fn select_methods(service: &ServiceDescriptor, target: &Target) -> Result<Vec<MethodDescriptor>, Failure> {
     let Target::Method(path) = target else {
         return Ok(service.methods().collect());
     };
-    let found = service.methods().find(|method| method.name() == path.method());
-    found.map(|method| vec![method]).ok_or_else(|| {
-        let names: Vec<String> = service.methods().map(|method| method.name().to_owned()).collect();
-        let failure = Failure::not_found(format!("{} has no method {}", service.full_name(), path.method()));
-        failure.hint(&format!("It has {}", names.join(", ")))
-    })
+    if let Some(method) = service.methods().find(|method| method.name() == path.method()) {
+        return Ok(vec![method]);
+    }
+    let names: Vec<String> = service.methods().map(|method| method.name().to_owned()).collect();
+    let failure = Failure::not_found(format!("{} has no method {}", service.full_name(), path.method()));
+    Err(failure.hint(&format!("It has {}", names.join(", "))))
 }
 
 /// Describes one method. `service` includes the namespace, which descriptors lack.

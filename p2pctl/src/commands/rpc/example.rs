@@ -3,19 +3,19 @@
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use std::cell::Cell;
 
-/// Nested messages are filled in down to this depth, which also ends recursive ones.
+/// Nested messages are filled in down to this depth, which also ends recursive messages.
 const MAX_DEPTH: usize = 4;
 /// The most fields in one example; further messages stay empty.
 const MAX_FIELDS: usize = 1_000;
 
 /// An example of `message`, as compact JSON.
 pub(super) fn request(message: &MessageDescriptor) -> String {
-    Example { fields: Cell::new(MAX_FIELDS) }.object(message, 0)
+    Example { fields_left: Cell::new(MAX_FIELDS) }.object(message, 0)
 }
 
 /// An example being built, with the number of fields that may still be added.
 struct Example {
-    fields: Cell<usize>,
+    fields_left: Cell<usize>,
 }
 
 impl Example {
@@ -23,12 +23,12 @@ impl Example {
         if let Some(known) = well_known(message.full_name()) {
             return known.to_owned();
         }
-        let shown: Vec<_> = message.fields().filter(is_shown).collect();
-        if depth >= MAX_DEPTH || shown.len() > self.fields.get() {
+        let included: Vec<_> = message.fields().filter(is_included).collect();
+        if depth >= MAX_DEPTH || included.len() > self.fields_left.get() {
             return "{}".to_owned();
         }
-        self.fields.set(self.fields.get() - shown.len());
-        let fields = shown.iter();
+        self.fields_left.set(self.fields_left.get() - included.len());
+        let fields = included.iter();
         let fields =
             fields.map(|field| format!("{}:{}", quoted(field.json_name()), self.value(field, depth)));
         format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
@@ -36,7 +36,9 @@ impl Example {
 
     /// An example of `field`; a map or a list gets one entry.
     fn value(&self, field: &FieldDescriptor, depth: usize) -> String {
-        if let (true, Kind::Message(entry)) = (field.is_map(), field.kind()) {
+        if field.is_map()
+            && let Kind::Message(entry) = field.kind()
+        {
             let kind = entry.map_entry_key_field().kind();
             let number = self.single(&kind, depth).trim_matches('"').to_owned();
             let key = if kind == Kind::String { "key".to_owned() } else { number };
@@ -55,7 +57,7 @@ impl Example {
         match kind {
             Kind::Message(message) => self.object(message, depth + 1),
             Kind::Enum(enumeration) => {
-                // By convention the zero value means "unspecified"; the next one is a better example.
+                // By convention the zero value means "unspecified"; the next value is a better example.
                 let value = enumeration.values().nth(1).unwrap_or_else(|| enumeration.default_value());
                 quoted(value.name())
             }
@@ -74,8 +76,8 @@ impl Example {
     }
 }
 
-/// Whether the example sets the field: of a oneof, only the first one.
-fn is_shown(field: &FieldDescriptor) -> bool {
+/// Whether the example sets the field: of a oneof, it sets only the first field.
+fn is_included(field: &FieldDescriptor) -> bool {
     let oneof = field.containing_oneof();
     oneof.is_none_or(|oneof| oneof.fields().next().is_some_and(|first| first == *field))
 }

@@ -35,12 +35,12 @@ pub(crate) struct ExplainArgs {
 pub(crate) async fn run(args: &ExplainArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let principal = args.principal.as_ref().map(ToString::to_string).unwrap_or_default();
     let connection = session.connect().await?;
-    let told = session
+    let explanation = session
         .response(connection.explain(ExplainRequest { method: args.method.to_string(), principal }))
         .await?;
-    output.object("Explanation", &told, |output| {
+    output.object("Explanation", &explanation, |output| {
         let mut table = Table::new(&["NODE", "INSTANCE", "CHOSEN", "WHY"]);
-        for endpoint in &told.endpoints {
+        for endpoint in &explanation.endpoints {
             let instance = if endpoint.instance.is_empty() { "-" } else { &endpoint.instance };
             let cells = [
                 endpoint.node_id.as_str(),
@@ -50,14 +50,14 @@ pub(crate) async fn run(args: &ExplainArgs, session: &Session<'_>, output: &Outp
             ];
             table.row(cells.map(|text| text.to_owned().into()).into());
         }
-        let verdict = if told.allowed { "may" } else { "may not" };
-        let route = if told.route.is_empty() { "none" } else { &told.route };
+        let verdict = if explanation.allowed { "may" } else { "may not" };
+        let route = if explanation.route.is_empty() { "none" } else { &explanation.route };
         let head = format!(
             "{} {verdict} call {} at {}\nrule:  {}\nroute: {route}\n\n",
-            told.principal, args.method, told.node_id, told.reason
+            explanation.principal, args.method, explanation.node_id, explanation.reason
         );
         printable(&head)
-            + &if told.endpoints.is_empty() {
+            + &if explanation.endpoints.is_empty() {
                 "No node provides it.\n".to_owned()
             } else {
                 output.render(&table)

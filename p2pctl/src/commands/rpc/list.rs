@@ -30,14 +30,16 @@ pub(crate) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
 }
 
 /// The most providers to list by name; more are only counted, unless the output is wide.
-const NAMED: usize = 2;
+const PROVIDERS_LISTED_MAX: usize = 2;
 
 fn table(methods: &[MethodInfo], detail: Detail) -> Table {
     let mut table = Table::new(&["METHOD", "KIND", "PROVIDERS"]).yielding(&["KIND"]);
     for method in methods {
         let providers = match method.providers.len() {
             0 => Cell::new("none", Tone::Warn),
-            count if count > NAMED && detail == Detail::Normal => format!("{count} nodes").into(),
+            count if count > PROVIDERS_LISTED_MAX && detail == Detail::Normal => {
+                format!("{count} nodes").into()
+            }
             _ => method.providers.join(",").into(),
         };
         table.row(vec![method.path.as_str().into(), method.streaming().as_str().into(), providers]);

@@ -1,6 +1,6 @@
 //! `p2pctl rpc`: the methods that the cluster serves.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
 //! | [`list`] [`describe`] [`call`] [`broadcast`] [`explain`] [`tap`] | the verbs |
 //! | [`payload`] | requests from the command line, a file or stdin |

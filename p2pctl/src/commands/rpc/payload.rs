@@ -14,27 +14,28 @@ use std::{
 const MAX_PAYLOAD_BYTES: usize = 4 * 1024 * 1024;
 
 /// A reader that fails when a single value is too large.
-struct Limited<R> {
-    from: R,
-    left: Rc<Cell<usize>>,
+struct LimitedReader<R> {
+    reader: R,
+    /// The bytes that the current value may still have. [`values`] resets this before each value.
+    bytes_left: Rc<Cell<usize>>,
 }
 
-impl<R: BufRead> Read for Limited<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let left = self.left.get();
-        if left == 0 {
+impl<R: BufRead> Read for LimitedReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes_left = self.bytes_left.get();
+        if bytes_left == 0 {
             return Err(io::Error::other(format!("it is larger than {MAX_PAYLOAD_BYTES} bytes")));
         }
-        let most = to.len().min(left);
-        let read = self.from.read(&mut to[..most])?;
-        self.left.set(left - read);
+        let limit = buffer.len().min(bytes_left);
+        let read = self.reader.read(&mut buffer[..limit])?;
+        self.bytes_left.set(bytes_left - read);
         Ok(read)
     }
 }
 
 /// The JSON values in `arg`, `@FILE`, or `-` for stdin, read lazily.
 pub(super) fn values(arg: &str) -> Result<Box<dyn Iterator<Item = Result<String, Failure>>>, Failure> {
-    let (from, reader): (String, Box<dyn BufRead>) = match (arg, arg.strip_prefix('@')) {
+    let (source_name, reader): (String, Box<dyn BufRead>) = match (arg, arg.strip_prefix('@')) {
         ("-", _) => ("stdin".to_owned(), Box::new(BufReader::new(text::reader(io::stdin())))),
         (_, Some(path)) => {
             let file = fs::File::open(path)
@@ -43,20 +44,20 @@ pub(super) fn values(arg: &str) -> Result<Box<dyn Iterator<Item = Result<String,
         }
         (json, None) => ("the command line".to_owned(), Box::new(Cursor::new(json.to_owned()))),
     };
-    let left = Rc::new(Cell::new(MAX_PAYLOAD_BYTES));
-    let limited = Limited { from: reader, left: left.clone() };
+    let bytes_left = Rc::new(Cell::new(MAX_PAYLOAD_BYTES));
+    let limited = LimitedReader { reader, bytes_left: bytes_left.clone() };
     let mut values = Deserializer::from_reader(limited).into_iter::<Box<RawValue>>();
     let mut ended = false;
     Ok(Box::new(std::iter::from_fn(move || {
         if ended {
             return None;
         }
-        left.set(MAX_PAYLOAD_BYTES);
+        bytes_left.set(MAX_PAYLOAD_BYTES);
         let value = values.next()?;
         ended = value.is_err();
         Some(value.map(|json| json.get().to_owned()).map_err(|error| {
-            let what = if error.is_io() { "cannot be read" } else { "is not JSON" };
-            Failure::usage(format!("the request from {from} {what}: {error}"))
+            let problem = if error.is_io() { "cannot be read" } else { "is not JSON" };
+            Failure::usage(format!("the request from {source_name} {problem}: {error}"))
                 .hint("Pass a quoted JSON object, as in '{\"message\": \"hello\"}', @FILE, or - for stdin")
         }))
     })))

@@ -16,14 +16,14 @@ pub(super) fn service(service: &ServiceDescriptor, methods: &[MethodDescriptor])
     }
     printer.service(service, methods);
     for method in methods {
-        printer.reach(&Kind::Message(method.input()));
-        printer.reach(&Kind::Message(method.output()));
+        printer.enqueue(&Kind::Message(method.input()));
+        printer.enqueue(&Kind::Message(method.output()));
     }
-    while let Some(kind) = printer.take() {
+    while let Some(kind) = printer.dequeue() {
         printer.blank();
         match kind {
-            Reached::Message(message) => printer.message(&message),
-            Reached::Enum(enumeration) => printer.enumeration(&enumeration),
+            UsedType::Message(message) => printer.message(&message),
+            UsedType::Enum(enumeration) => printer.enumeration(&enumeration),
         }
     }
     printer.text
@@ -39,7 +39,8 @@ pub(crate) fn comment(file: &FileDescriptor, path: &[i32]) -> Option<String> {
     Some(lines.join("\n"))
 }
 
-enum Reached {
+/// A type that the printed methods use, directly or through a field.
+enum UsedType {
     Message(MessageDescriptor),
     Enum(EnumDescriptor),
 }
@@ -49,9 +50,9 @@ struct Printer {
     text: String,
     package: String,
     /// The full names of the messages and enums that were queued so far.
-    seen: BTreeSet<String>,
+    queued_names: BTreeSet<String>,
     /// The messages and enums that are still to be printed.
-    waiting: std::collections::VecDeque<Reached>,
+    queue: std::collections::VecDeque<UsedType>,
 }
 
 impl Printer {
@@ -87,9 +88,9 @@ impl Printer {
             "rpc {}({}{}) returns ({}{})",
             method.name(),
             stream(method.is_client_streaming()),
-            self.short(method.input().full_name()),
+            self.short_name(method.input().full_name()),
             stream(method.is_server_streaming()),
-            self.short(method.output().full_name()),
+            self.short_name(method.output().full_name()),
         );
         let options = method.method_descriptor_proto().options.as_ref();
         let level = options.map(|options| options.idempotency_level());
@@ -105,10 +106,10 @@ impl Printer {
 
     fn message(&mut self, message: &MessageDescriptor) {
         self.comment(0, &message.parent_file(), message.path());
-        self.line(0, &format!("message {} {{", self.short(message.full_name())));
+        self.line(0, &format!("message {} {{", self.short_name(message.full_name())));
         let mut printed = BTreeSet::new();
         for field in message.fields() {
-            // A oneof is printed whole, at its first field. A synthetic one only marks a field as `optional`.
+            // A oneof is printed whole, at its first field. A synthetic oneof only marks a field as `optional`.
             match field.containing_oneof().filter(|oneof| !oneof.is_synthetic()) {
                 None => self.field(1, &field),
                 Some(oneof) if printed.insert(oneof.name().to_owned()) => self.oneof(&oneof),
@@ -129,13 +130,15 @@ impl Printer {
 
     fn field(&mut self, depth: usize, field: &FieldDescriptor) {
         self.comment(depth, &field.parent_file(), field.path());
-        let kind = if let (true, Kind::Message(entry)) = (field.is_map(), field.kind()) {
+        let kind = if field.is_map()
+            && let Kind::Message(entry) = field.kind()
+        {
             let key = entry.map_entry_key_field();
             let value = entry.map_entry_value_field();
-            self.reach(&value.kind());
+            self.enqueue(&value.kind());
             format!("map<{}, {}>", self.kind(&key.kind()), self.kind(&value.kind()))
         } else {
-            self.reach(&field.kind());
+            self.enqueue(&field.kind());
             let optional = field.field_descriptor_proto().proto3_optional();
             let label = match field.cardinality() {
                 Cardinality::Repeated => "repeated ",
@@ -150,7 +153,7 @@ impl Printer {
 
     fn enumeration(&mut self, enumeration: &EnumDescriptor) {
         self.comment(0, &enumeration.parent_file(), enumeration.path());
-        self.line(0, &format!("enum {} {{", self.short(enumeration.full_name())));
+        self.line(0, &format!("enum {} {{", self.short_name(enumeration.full_name())));
         for value in enumeration.values() {
             self.comment(1, &enumeration.parent_file(), value.path());
             self.line(1, &format!("{} = {};", value.name(), value.number()));
@@ -159,26 +162,28 @@ impl Printer {
     }
 
     /// Queues a message or enum for printing when it is first encountered.
-    fn reach(&mut self, kind: &Kind) {
-        let reached = kind.as_message().cloned().map(Reached::Message);
-        let Some(reached) = reached.or_else(|| kind.as_enum().cloned().map(Reached::Enum)) else { return };
-        let name = match &reached {
-            Reached::Message(message) => message.full_name(),
-            Reached::Enum(enumeration) => enumeration.full_name(),
+    fn enqueue(&mut self, kind: &Kind) {
+        let used_type = kind.as_message().cloned().map(UsedType::Message);
+        let Some(used_type) = used_type.or_else(|| kind.as_enum().cloned().map(UsedType::Enum)) else {
+            return;
         };
-        if !name.starts_with("google.protobuf.") && self.seen.insert(name.to_owned()) {
-            self.waiting.push_back(reached);
+        let name = match &used_type {
+            UsedType::Message(message) => message.full_name(),
+            UsedType::Enum(enumeration) => enumeration.full_name(),
+        };
+        if !name.starts_with("google.protobuf.") && self.queued_names.insert(name.to_owned()) {
+            self.queue.push_back(used_type);
         }
     }
 
-    fn take(&mut self) -> Option<Reached> {
-        self.waiting.pop_front()
+    fn dequeue(&mut self) -> Option<UsedType> {
+        self.queue.pop_front()
     }
 
     fn kind(&self, kind: &Kind) -> String {
         match kind {
-            Kind::Message(message) => self.short(message.full_name()),
-            Kind::Enum(enumeration) => self.short(enumeration.full_name()),
+            Kind::Message(message) => self.short_name(message.full_name()),
+            Kind::Enum(enumeration) => self.short_name(enumeration.full_name()),
             Kind::Double
             | Kind::Float
             | Kind::Int32
@@ -198,7 +203,7 @@ impl Printer {
     }
 
     /// The name, without its package if that is the package of the service.
-    fn short(&self, full_name: &str) -> String {
+    fn short_name(&self, full_name: &str) -> String {
         let inside = full_name.strip_prefix(&self.package).and_then(|rest| rest.strip_prefix('.'));
         inside.unwrap_or(full_name).to_owned()
     }

@@ -16,7 +16,7 @@ use p2p_proto::v1::{CallRecord, TapRequest, tap_response::Event};
 use p2p_types::scope::MethodGlob;
 use std::time::Duration;
 
-/// Pause before a stream that has ended is opened again.
+/// The delay before a stream that has ended is opened again.
 const REOPEN_DELAY: Duration = Duration::from_millis(250);
 
 /// Shows the calls of the whole cluster as they finish, one line for each call
@@ -69,13 +69,13 @@ pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) 
     until_interrupted(async {
         output.note("Waiting for calls. Ctrl-C stops.");
         loop {
-            let ended = print(&mut tap, session, output).await?;
-            // A stream ends with the credentials that opened it, whose files may have new ones by now.
+            let end_reason = print(&mut tap, session, output).await?;
+            // A stream ends with the credentials that opened it, and their files may have been renewed by now.
             tokio::time::sleep(REOPEN_DELAY).await;
             tap = match coordinator.tap(request.clone()).await {
                 Ok(tap) => tap,
                 Err(error) if refuses_credentials(&error) => return Err(session.call_failure(&error)),
-                Err(_) => return Err(ended),
+                Err(_) => return Err(end_reason),
             };
             output.note("The stream was opened again; calls in between are missing.");
         }
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: &TapArgs, session: &Session<'_>, output: &Output) 
     .await
 }
 
-/// Prints calls until the stream ends, and returns why it has.
+/// Prints calls until the stream ends, and returns the reason as `Ok`. `Err` means that printing has failed.
 async fn print(tap: &mut Tap, session: &Session<'_>, output: &Output) -> Result<Failure, Failure> {
     loop {
         let response = match tap.next().await {

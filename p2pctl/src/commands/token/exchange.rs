@@ -43,7 +43,7 @@ pub(super) async fn run(args: &ExchangeArgs, session: &Session<'_>, output: &Out
         id_token: id_token(args, output).await?,
         audience: args.audience.clone().unwrap_or_default(),
     };
-    let coordinator = session.connect_to_show_id_token().await?;
+    let coordinator = session.connect_to_send_id_token().await?;
     let issued = waiting(WAITING, coordinator.exchange_token(request)).await;
     let issued = issued.map_err(|error| failure(&error, session))?;
     issue::print(&issued.token, &issued.info.unwrap_or_default(), output)

@@ -11,7 +11,7 @@ use std::{env, time::Duration};
 
 /// The time limit of one request.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The pauses between attempts. The service fails now and then, also with 403 for a job that has just started.
+/// The delays between attempts. The service fails now and then, also with 403 for a job that has just started.
 const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -26,7 +26,7 @@ pub(super) struct TokenService {
 struct Response {
     /// The ID token.
     value: String,
-    /// Why there is none.
+    /// The reason why there is no ID token.
     message: String,
 }
 
@@ -45,15 +45,15 @@ impl TokenService {
         let mut url = Url::parse(&self.url)
             .map_err(|error| Failure::usage(format!("ACTIONS_ID_TOKEN_REQUEST_URL: {error}")))?;
         url.query_pairs_mut().append_pair("audience", audience);
-        let mut pauses = DELAYS.into_iter();
+        let mut delays = DELAYS.into_iter();
         loop {
             let failure = match waiting("requesting an ID token", self.attempt(url.clone())).await {
                 Ok(token) => return Ok(token),
-                Err(why) => format!("GitHub Actions gave no ID token: {why}"),
+                Err(reason) => format!("GitHub Actions gave no ID token: {reason}"),
             };
-            let Some(pause) = pauses.next() else { return Err(Failure::unreachable(failure)) };
-            output.note(&format!("{}; trying again in {pause:?}", redact::message(&failure)));
-            tokio::time::sleep(pause).await;
+            let Some(delay) = delays.next() else { return Err(Failure::unreachable(failure)) };
+            output.note(&format!("{}; trying again in {delay:?}", redact::message(&failure)));
+            tokio::time::sleep(delay).await;
         }
     }
 

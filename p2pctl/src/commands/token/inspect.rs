@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &InspectArgs, session: &Session<'_>, output: &Outp
     let source = args.token.as_ref().or(session.global().token.as_ref());
     let source = source.ok_or_else(|| Failure::usage("no token given. Pass TOKEN, @FILE or -"))?;
     let token = source.read()?;
-    let (header, claims) = read(&token)?;
+    let (header, claims) = decode(&token)?;
     let verdict = match verdict(&token, session).await {
         Ok(verdict) => Some(verdict),
         Err(failure) => {
@@ -72,32 +72,32 @@ pub(crate) async fn run(args: &InspectArgs, session: &Session<'_>, output: &Outp
     })
 }
 
-/// Asks the node whether it accepts `token`. Connects without the token: the node would refuse a request that is authenticated
-/// with an invalid one.
+/// Requests the node's verdict on `token`. Connects without the token: the node would refuse a request that is authenticated
+/// with an invalid token.
 async fn verdict(token: &str, session: &Session<'_>) -> Result<Verdict, Failure> {
-    let connection = session.connect_to_show(token.parse().ok().as_ref()).await?;
+    let connection = session.connect_to_send_token(token.parse().ok().as_ref()).await?;
     let response = session.response(connection.verify_token(token)).await?;
     let VerifyTokenResponse { node_id, accepted, reason, message, info: _ } = response;
-    let given = |text: String| (!text.is_empty()).then_some(text);
-    Ok(Verdict { node: node_id, accepted, reason: given(reason), message: given(message) })
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
+    Ok(Verdict { node: node_id, accepted, reason: non_empty(reason), message: non_empty(message) })
 }
 
 type Object = Map<String, Value>;
 
 /// Decodes the header and the claims of `token`, without verifying its signature.
-fn read(token: &str) -> Result<(Object, Object), Failure> {
-    let none = || {
+fn decode(token: &str) -> Result<(Object, Object), Failure> {
+    let not_a_token = || {
         Failure::usage(
             "this is not an access token: expected three base64url parts separated by dots, the first two with JSON",
         )
     };
     let parts: Vec<&str> = token.split('.').collect();
-    let [header, claims, _signature] = parts.as_slice() else { return Err(none()) };
+    let [header, claims, _signature] = parts.as_slice() else { return Err(not_a_token()) };
     let object = |part: &str| {
         let json = URL_SAFE_NO_PAD.decode(part).ok()?;
         serde_json::from_slice::<Object>(&json).ok()
     };
-    object(header).zip(object(claims)).ok_or_else(none)
+    object(header).zip(object(claims)).ok_or_else(not_a_token)
 }
 
 fn text(inspected: &Inspected, output: &Output, now: i64) -> String {
@@ -105,23 +105,23 @@ fn text(inspected: &Inspected, output: &Output, now: i64) -> String {
     for (prefix, fields) in [("header.", &inspected.header), ("", &inspected.claims)] {
         for (name, value) in fields {
             let label = format!("{prefix}{name}");
-            for shown in values(name, value, now) {
-                lines.row(vec![label.as_str().into(), shown.into()]);
+            for line in values(name, value, now) {
+                lines.row(vec![label.as_str().into(), line.into()]);
             }
         }
     }
     if let Some(verdict) = &inspected.verdict {
-        let (word, tone) = if verdict.accepted {
+        let (label, tone) = if verdict.accepted {
             ("accepts it".to_owned(), Tone::Good)
         } else {
             (format!("refuses it: {}", verdict.message.as_deref().unwrap_or("no reason given")), Tone::Bad)
         };
-        lines.row(vec![format!("node {}", verdict.node).into(), Cell::new(word, tone)]);
+        lines.row(vec![format!("node {}", verdict.node).into(), Cell::new(label, tone)]);
     }
     output.render(&lines)
 }
 
-/// The lines that show a value: times also relative to `now`, each glob of the scope on its own line.
+/// The lines that display a value: times also relative to `now`, each glob of the scope on its own line.
 fn values(name: &str, value: &Value, now: i64) -> Vec<String> {
     match (name, value) {
         ("iat" | "exp" | "nbf", Value::Number(seconds)) => {
@@ -148,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_shown_without_any_node() {
-        let (header, claims) = read(&token()).expect("a token");
+    fn claims_are_printed_without_any_node() {
+        let (header, claims) = decode(&token()).expect("a token");
         let verdict = Verdict {
             node: "w1".into(),
             accepted: false,
@@ -157,7 +157,7 @@ mod tests {
             message: Some("the token has expired".into()),
         };
         let inspected = Inspected { header, claims, verdict: Some(verdict) };
-        let shown = text(&inspected, &Output::new(Format::Table), 100);
+        let printed = text(&inspected, &Output::new(Format::Table), 100);
         for line in [
             "header.alg  EdDSA",
             "sub         ci",
@@ -166,7 +166,7 @@ mod tests {
             "scope       bank.*",
             "node w1     refuses it: the token has expired",
         ] {
-            assert!(shown.contains(line), "{line:?} in\n{shown}");
+            assert!(printed.contains(line), "{line:?} in\n{printed}");
         }
         let json = serde_json::to_string(&inspected).expect("serializes");
         assert!(json.contains(r#""verdict":{"node":"w1","accepted":false,"reason":"expired""#), "{json}");
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn what_is_no_token_is_a_usage_error() {
         for bad in ["", "a", "a.b.c", "e30.e30", "e30.e30.x.y", "e30.WzFd.x"] {
-            assert_eq!(read(bad).expect_err(bad).exit, Exit::Usage, "{bad}");
+            assert_eq!(decode(bad).expect_err(bad).exit, Exit::Usage, "{bad}");
         }
     }
 }

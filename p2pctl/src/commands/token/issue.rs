@@ -88,7 +88,7 @@ fn ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The scope that the flags ask for.
+/// The scope that the flags request.
 fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
     let permissions = Permissions {
         scope: args.scope.clone(),
@@ -116,7 +116,7 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
         may_issue: args.may_issue.iter().map(ToString::to_string).collect(),
     };
     let issue = async |connection: &Connection| connection.issue_token(request.clone()).await;
-    // Over TLS, a token that may write is requested only of a node that shows a coordinator's certificate.
+    // Over TLS, a token that may write is requested only of a node that presents a coordinator's certificate.
     let issued = if scope.may_write() {
         session.at_coordinator(output, issue).await?
     } else {
@@ -128,7 +128,7 @@ pub(crate) async fn run(args: &IssueArgs, session: &Session<'_>, output: &Output
 
 /// Prints a new token to stdout, and what it allows to stderr.
 pub(super) fn print(token: &str, info: &AccessTokenInfo, output: &Output) -> Outcome {
-    for warning in info.scope.iter().filter_map(|glob| why_unusable(&glob.parse().ok()?)) {
+    for warning in info.scope.iter().filter_map(|glob| unusable_reason(&glob.parse().ok()?)) {
         output.note(&format!("warning: {warning}"));
     }
     output.note(&hint(info, unix_now()));
@@ -137,8 +137,8 @@ pub(super) fn print(token: &str, info: &AccessTokenInfo, output: &Output) -> Out
     Ok(Exit::Success)
 }
 
-/// Why no token can use `glob`, if it names built-in methods and that is so.
-fn why_unusable(glob: &MethodGlob) -> Option<String> {
+/// The reason why no token can use `glob`. `None` if a token can use it, or if it names no built-in methods.
+fn unusable_reason(glob: &MethodGlob) -> Option<String> {
     let text = glob.to_string();
     if !is_reserved(&text) || Right::of(glob).is_some() {
         return None;
@@ -149,9 +149,9 @@ fn why_unusable(glob: &MethodGlob) -> Option<String> {
     }
     let mut matching = paths.iter().filter(|path| glob.matches(path)).peekable();
     let Some(first) = matching.peek().copied() else {
-        let guess =
+        let suggestion =
             nearest(&text, paths.iter().map(String::as_str)).map(|path| format!("; did you mean {path}?"));
-        return Some(format!("{glob} matches no built-in method{}", guess.unwrap_or_default()));
+        return Some(format!("{glob} matches no built-in method{}", suggestion.unwrap_or_default()));
     };
     if !matching.all(|path| matches!(access_of(path), Access::Admin | Access::Node)) {
         return None;
@@ -166,7 +166,8 @@ fn why_unusable(glob: &MethodGlob) -> Option<String> {
 fn abilities(globs: &[String]) -> String {
     let mut abilities = Vec::new();
     let mut methods = Vec::new();
-    for glob in globs.iter().filter_map(|glob| glob.parse().ok()).filter(|glob| why_unusable(glob).is_none())
+    for glob in
+        globs.iter().filter_map(|glob| glob.parse().ok()).filter(|glob| unusable_reason(glob).is_none())
     {
         match Right::of(&glob) {
             Some(Right::View) => abilities.push("view the cluster".to_owned()),
@@ -198,13 +199,13 @@ mod tests {
 
     #[test]
     fn a_scope_that_no_token_can_use_is_explained() {
-        let why = |glob: &str| why_unusable(&glob.parse().unwrap()).unwrap_or_default();
-        assert!(why("p2p.v1.ClusterService/Evict").ends_with("takes a certificate"));
-        assert!(why("p2p.v1.GossipService/*").ends_with("takes a certificate"));
-        assert!(why("p2p.v1.PolicyService/ApplyPolicy").ends_with("use --policy"));
-        assert!(why("p2p.v1.ClusterService/ListNode").ends_with("ListNodes?"));
+        let reason = |glob: &str| unusable_reason(&glob.parse().unwrap()).unwrap_or_default();
+        assert!(reason("p2p.v1.ClusterService/Evict").ends_with("takes a certificate"));
+        assert!(reason("p2p.v1.GossipService/*").ends_with("takes a certificate"));
+        assert!(reason("p2p.v1.PolicyService/ApplyPolicy").ends_with("use --policy"));
+        assert!(reason("p2p.v1.ClusterService/ListNode").ends_with("ListNodes?"));
         for usable in ["p2p.v1.ClusterService/*", "p2p.view/*", "shop.*", "grpc.health.v1.Health/List"] {
-            assert_eq!(why(usable), "");
+            assert_eq!(reason(usable), "");
         }
     }
     use p2p_proto::Timestamp;

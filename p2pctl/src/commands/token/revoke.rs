@@ -77,7 +77,7 @@ fn before(text: &str) -> Result<i64, String> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let request = RevokeTokenRequest { what: Some(what(args, session)?) };
+    let request = RevokeTokenRequest { what: Some(revocation_target(args, session)?) };
     let revoke = async |connection: &Connection| connection.revoke_token(request.clone()).await;
     let info = session.at_coordinator_without_token(output, revoke).await?;
     let body = Revoked {
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
         before: time(&info.before),
         expires_at: time(&info.expires_at),
     };
-    output.changed(true).object("Revocation", &body, |_| sentence(&info, unix_now()))?;
+    output.changed(true).object("Revocation", &body, |_| describe_revocation(&info, unix_now()))?;
     if args.jti.is_some() {
         output.note(
             "Nodes keep no list of issued tokens, so p2pctl cannot tell whether one has this id. `p2pctl token inspect` \
@@ -96,8 +96,8 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
-/// What to revoke. Exactly one of the three options must name it, so that none is silently ignored.
-fn what(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
+/// The tokens to revoke. Exactly one of the three options must select them, so that no option is silently ignored.
+fn revocation_target(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
     let token = if session.global().token_is_flag() { args.token.as_ref() } else { None };
     match (&args.jti, token, &args.subject) {
         (Some(jti), None, None) => Ok(What::Jti(jti.clone())),
@@ -110,7 +110,8 @@ fn what(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
     }
 }
 
-/// Names the token `text`. Without TLS, the node may be a worker, which must not see a token that may write; it gets the id.
+/// Identifies the token `text` in a revocation request. Without TLS, the node may be a worker, which must not see a token that
+/// may write. Such a token is identified by its id.
 fn by_token(text: String, endpoint: &Endpoint) -> Result<What, Failure> {
     let Ok(token) = text.parse::<Token>() else { return Ok(What::Token(text)) };
     if !token.may_write() || !endpoint.is_plain() {
@@ -119,7 +120,7 @@ fn by_token(text: String, endpoint: &Endpoint) -> Result<What, Failure> {
     token.id().map(What::Jti).ok_or_else(|| Failure::usage("--token: nothing to revoke, since it has no id"))
 }
 
-fn sentence(info: &RevocationInfo, now: i64) -> String {
+fn describe_revocation(info: &RevocationInfo, now: i64) -> String {
     let until = relative(info.expires_at.as_ref(), now);
     match info.before.as_ref() {
         Some(before) => format!(
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_says_what_is_revoked_and_until_when() {
+    fn the_output_says_what_is_revoked_and_until_when() {
         let time = |seconds| Some(Timestamp { seconds, nanos: 0 });
         let token = RevocationInfo {
             kind: "token".into(),
@@ -177,12 +178,12 @@ mod tests {
             expires_at: time(86_400),
         };
         assert_eq!(
-            sentence(&token, 0),
+            describe_revocation(&token, 0),
             "revoked token ab; the revocation is kept until it has expired, in 1d\n"
         );
         let subject = RevocationInfo { kind: "subject".into(), name: "ci".into(), before: time(60), ..token };
         assert_eq!(
-            sentence(&subject, 0),
+            describe_revocation(&subject, 0),
             "revoked all tokens of ci issued before 1970-01-01T00:01:00Z; the revocation is kept until they \
              have expired, in 1d\n"
         );

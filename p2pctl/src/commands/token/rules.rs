@@ -27,7 +27,7 @@ pub(crate) struct RulesArgs {}
 /// A rule of `token_exchange`.
 #[derive(Debug, Deserialize, Serialize)]
 struct Rule {
-    /// Its file, or the other source of the setting.
+    /// The rule's file. If the setting comes from no file, its source in parentheses.
     #[serde(skip_deserializing)]
     file: String,
     subject: String,
@@ -56,8 +56,8 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
 }
 
 fn setting<'a>(config: &'a GetConfigResponse, key: &str) -> Result<&'a Setting, Failure> {
-    let found = config.settings.iter().find(|setting| setting.key == key);
-    found.ok_or_else(|| Failure::other(format!("the node has not sent its setting {key}")))
+    let setting = config.settings.iter().find(|setting| setting.key == key);
+    setting.ok_or_else(|| Failure::other(format!("the node has not sent its setting {key}")))
 }
 
 fn rules_of(config: &GetConfigResponse) -> Result<Vec<Rule>, Failure> {

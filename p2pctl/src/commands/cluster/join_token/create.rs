@@ -98,16 +98,16 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
         uses: args.uses,
         replace: args.replace,
     };
-    let make = async |connection: &Connection| {
+    let create = async |connection: &Connection| {
         let created = connection.create_join_token(request.clone()).await?;
         // Needed only for a hint, so an error does not matter.
         let nodes = if args.node.is_some() { connection.list_nodes().await.ok() } else { None };
         Ok((created, nodes.unwrap_or_default()))
     };
-    let (created, nodes) = session.at_coordinator(output, make).await?;
+    let (created, nodes) = session.at_coordinator(output, create).await?;
     let info = created.info.unwrap_or_default();
     let holder = nodes.iter().find(|node| node.node_id == info.node_id);
-    let advice = holder.and_then(|holder| of_holder(holder, args.role, args.replace, unix_now()));
+    let advice = holder.and_then(|holder| advice_for_taken_name(holder, args.role, args.replace, unix_now()));
     output.note(&hint(&info, advice.is_some(), unix_now()));
     if let Some(advice) = advice {
         output.note(&advice);
@@ -117,17 +117,20 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     Ok(Exit::Success)
 }
 
-/// Says whom the token admits, and how to use and revoke it.
+/// Describes whom the token admits, and how to use and revoke it.
 fn hint(info: &JoinTokenInfo, name_is_taken: bool, now: i64) -> String {
-    let who = match (info.node_id.as_str(), info.uses) {
+    let admitted = match (info.node_id.as_str(), info.uses) {
         ("", 1) => "one node".to_owned(),
         ("", uses) => format!("{uses} nodes"),
         (pattern, 1) if pattern.contains('*') => format!("one node named {pattern}"),
         (pattern, uses) if pattern.contains('*') => format!("{uses} nodes named {pattern}"),
         (node, _) => format!("node {node}"),
     };
-    let purpose =
-        if name_is_taken { format!("the token is for {who}") } else { format!("{who} can join with it") };
+    let purpose = if name_is_taken {
+        format!("the token is for {admitted}")
+    } else {
+        format!("{admitted} can join with it")
+    };
     format!(
         "{purpose} as {}; it expires {}. On the new host, run as root: p2pctl join TOKEN\n\
          Without root, or for another node on this host: p2p-node --config FILE --join TOKEN (`p2pctl config init` creates FILE)\n\
@@ -138,38 +141,49 @@ fn hint(info: &JoinTokenInfo, name_is_taken: bool, now: i64) -> String {
     )
 }
 
-/// Advice about the present holder of the name that the token is bound to.
-fn of_holder(node: &NodeInfo, role: Role, replace: bool, now: i64) -> Option<String> {
+/// Advice for a token that is bound to the name of the existing member `node`; `None` if no advice applies.
+fn advice_for_taken_name(node: &NodeInfo, role: Role, replace: bool, now: i64) -> Option<String> {
     let id = &node.node_id;
     let state = node.state().as_str();
-    let runs = matches!(node.state(), MemberState::Alive | MemberState::Suspect);
-    let certified = node.cert_expires_at.as_ref().is_some_and(|end| end.seconds >= now);
-    match (replace, runs) {
-        _ if role == Role::Worker && node.role == Role::Coordinator.to_string() => Some(format!(
+    let is_running = matches!(node.state(), MemberState::Alive | MemberState::Suspect);
+    let has_valid_certificate = node.cert_expires_at.as_ref().is_some_and(|end| end.seconds >= now);
+    let is_coordinator = node.role == Role::Coordinator.as_str();
+    if role == Role::Worker && is_coordinator {
+        return Some(format!(
             "{id} is a coordinator's name, so this token will be refused. A worker needs another name; to replace the \
              coordinator, follow \"Disaster recovery\" in docs/backup.md"
-        )),
-        _ if node.evicted && (!replace || role == Role::Coordinator) => Some(format!(
+        ));
+    }
+    if node.evicted && (!replace || role == Role::Coordinator) {
+        return Some(format!(
             "{id} is evicted, so this token will be refused. A worker needs a token with --replace, and a coordinator another name"
-        )),
-        (true, true) => Some(format!(
+        ));
+    }
+    if is_running && replace {
+        return Some(format!(
             "{id} is {state}: stop that node before another host joins. Otherwise, a worker is cut off, and a coordinator takes \
              the name back"
-        )),
-        (false, true) if node.role == Role::Coordinator.as_str() => Some(format!(
+        ));
+    }
+    if is_running && is_coordinator {
+        return Some(format!(
             "{id} is {state}, so no other host can join with that name. To replace that coordinator, follow \
              \"Disaster recovery\" in docs/backup.md"
-        )),
-        (false, true) => Some(format!(
+        ));
+    }
+    if is_running {
+        return Some(format!(
             "{id} is {state}, so no other host can join with that name. To hand it over, stop that node, and create the token \
              with --replace"
-        )),
-        (false, false) if certified => Some(format!(
+        ));
+    }
+    if has_valid_certificate && !replace {
+        return Some(format!(
             "{id} is {state}, but its certificate is still valid: unless it is a worker that you have forgotten (`cluster forget`), \
              another host can take the name only with a token created with --replace"
-        )),
-        (_, false) => None,
+        ));
     }
+    None
 }
 
 #[cfg(test)]
@@ -181,7 +195,7 @@ mod tests {
     fn a_role_is_one_that_nodes_have() {
         assert_eq!(role("coordinator"), Ok(Role::Coordinator));
         for wrong in ["wrker", "admin", ""] {
-            assert!(role(wrong).is_err_and(|why| why.contains("worker or coordinator")), "{wrong}");
+            assert!(role(wrong).is_err_and(|error| error.contains("worker or coordinator")), "{wrong}");
         }
     }
 
@@ -208,33 +222,48 @@ mod tests {
     }
 
     #[test]
-    fn whose_name_the_token_takes_over_is_told() {
+    fn a_token_for_a_taken_name_comes_with_advice() {
         let node = |state: MemberState| NodeInfo {
             node_id: "w-3".into(),
             state: state.into(),
             cert_expires_at: Some(Timestamp { seconds: 100, nanos: 0 }),
             ..NodeInfo::default()
         };
-        let told =
-            |state, replace, now| of_holder(&node(state), Role::Worker, replace, now).unwrap_or_default();
+        let advice = |state, replace, now| {
+            advice_for_taken_name(&node(state), Role::Worker, replace, now).unwrap_or_default()
+        };
         assert!(
-            told(MemberState::Alive, false, 0)
+            advice(MemberState::Alive, false, 0)
                 .ends_with("stop that node, and create the token with --replace")
         );
-        assert!(told(MemberState::Alive, true, 0).contains("stop that node before another host joins"));
-        assert!(told(MemberState::Down, false, 0).starts_with("w-3 is down, but its certificate"));
-        assert_eq!(told(MemberState::Down, true, 0), "");
+        assert!(advice(MemberState::Alive, true, 0).contains("stop that node before another host joins"));
+        assert!(advice(MemberState::Down, false, 0).starts_with("w-3 is down, but its certificate"));
+        assert_eq!(advice(MemberState::Down, true, 0), "");
         let evicted = NodeInfo { evicted: true, ..node(MemberState::Down) };
-        assert!(of_holder(&evicted, Role::Worker, false, 0).unwrap().starts_with("w-3 is evicted"));
-        assert!(of_holder(&evicted, Role::Coordinator, true, 0).unwrap().starts_with("w-3 is evicted"));
-        assert_eq!(of_holder(&evicted, Role::Worker, true, 0), None);
-        assert_eq!(told(MemberState::Down, false, 101), "");
+        assert!(
+            advice_for_taken_name(&evicted, Role::Worker, false, 0).unwrap().starts_with("w-3 is evicted")
+        );
+        assert!(
+            advice_for_taken_name(&evicted, Role::Coordinator, true, 0)
+                .unwrap()
+                .starts_with("w-3 is evicted")
+        );
+        assert_eq!(advice_for_taken_name(&evicted, Role::Worker, true, 0), None);
+        assert_eq!(advice(MemberState::Down, false, 101), "");
         let coordinator = NodeInfo { role: "coordinator".into(), ..node(MemberState::Down) };
         for replace in [false, true] {
-            assert!(of_holder(&coordinator, Role::Worker, replace, 0).unwrap().contains("will be refused"));
+            assert!(
+                advice_for_taken_name(&coordinator, Role::Worker, replace, 0)
+                    .unwrap()
+                    .contains("will be refused")
+            );
         }
-        assert_eq!(of_holder(&coordinator, Role::Coordinator, true, 0), None);
+        assert_eq!(advice_for_taken_name(&coordinator, Role::Coordinator, true, 0), None);
         let running = NodeInfo { role: "coordinator".into(), ..node(MemberState::Alive) };
-        assert!(of_holder(&running, Role::Coordinator, false, 0).unwrap().contains("Disaster recovery"));
+        assert!(
+            advice_for_taken_name(&running, Role::Coordinator, false, 0)
+                .unwrap()
+                .contains("Disaster recovery")
+        );
     }
 }

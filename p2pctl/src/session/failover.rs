@@ -1,4 +1,4 @@
-//! Requests that outlive the node that answers them: `--watch`, `--follow` and `top`.
+//! Requests that fail over to another node when the connected node stops, for `--watch`, `--follow` and `top`.
 
 use super::{Session, WAITING};
 use crate::{
@@ -11,7 +11,7 @@ use p2p_types::backoff::Backoff;
 use std::time::Duration;
 
 /// The number of other nodes kept as fallbacks.
-const OTHERS: usize = 8;
+const FALLBACK_NODES_MAX: usize = 8;
 /// The delays between retries.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
@@ -21,28 +21,28 @@ impl Session<'_> {
         let connection = self.connect().await?;
         let nodes = self.response(connection.list_nodes()).await?;
         let mut options = self.connect_options()?;
-        let mut members = others(&options, &nodes);
-        members.retain(|member| !options.others.contains(member));
-        if members.is_empty() {
+        let mut fallbacks = fallback_endpoints(&options, &nodes);
+        fallbacks.retain(|fallback| !options.others.contains(fallback));
+        if fallbacks.is_empty() {
             return Ok((connection, nodes));
         }
-        options.others.extend(members);
+        options.others.extend(fallbacks);
         let connection = self.open(&options).await.map_err(|error| self.connect_failure(&error))?;
         Ok((connection, nodes))
     }
 }
 
-/// The addresses of up to [`OTHERS`] fallback nodes. There are none without TLS, or over this host's socket, which has no CA to
-/// verify them with.
-fn others(options: &ConnectOptions, nodes: &[NodeInfo]) -> Vec<Endpoint> {
+/// The addresses of up to [`FALLBACK_NODES_MAX`] fallback nodes. The list is empty without TLS, or over this host's socket, where
+/// there is no CA to verify other nodes with.
+fn fallback_endpoints(options: &ConnectOptions, nodes: &[NodeInfo]) -> Vec<Endpoint> {
     if options.endpoint.socket().is_some() || options.endpoint.is_plain() {
         return vec![];
     }
     let alive = nodes.iter().filter(|node| node.state() == MemberState::Alive);
     let endpoints = alive.map(|node| endpoints_of(node).collect::<Vec<_>>());
     endpoints
-        .filter(|all| !all.is_empty() && !all.contains(&options.endpoint))
-        .take(OTHERS)
+        .filter(|addresses| !addresses.is_empty() && !addresses.contains(&options.endpoint))
+        .take(FALLBACK_NODES_MAX)
         .flatten()
         .filter(|endpoint| !endpoint.is_plain())
         .collect()
@@ -54,39 +54,39 @@ pub(crate) fn endpoints_of(node: &NodeInfo) -> impl Iterator<Item = Endpoint> {
     node.addresses.iter().take(ADDRESSES_MAX).filter_map(|address| address.parse().ok())
 }
 
-/// Sends requests to any node that answers, with a note on stderr when that node changes.
-pub(crate) struct Lasting<'a> {
+/// Sends requests to any node that responds, with a note on stderr when that node changes.
+pub(crate) struct FailoverConnection<'a> {
     session: &'a Session<'a>,
     output: &'a Output,
     connection: Connection,
-    /// The node that answered last.
+    /// The node that responded last.
     entry: Endpoint,
 }
 
-impl<'a> Lasting<'a> {
-    /// Connects. Fails at once if none of the session's endpoints answers.
+impl<'a> FailoverConnection<'a> {
+    /// Connects. Fails at once if none of the session's endpoints responds.
     pub(crate) async fn open(session: &'a Session<'a>, output: &'a Output) -> Result<Self, Failure> {
         let (connection, _) = session.connect_to_any().await?;
         Ok(Self { session, output, entry: connection.endpoint().clone(), connection })
     }
 
-    /// The node that answers, if it is not the configured one.
+    /// The node that responds, if it is not the configured node.
     pub(crate) fn moved_to(&self) -> Option<&Endpoint> {
         Some(&self.entry).filter(|entry| *entry != self.connection.endpoint())
     }
 
-    /// Retries until a node answers, moving to the next one if the current one is gone.
-    pub(crate) async fn ask<T>(
+    /// Retries `request` until a node responds, moving to the next node if the current node is gone.
+    pub(crate) async fn retry<T>(
         &mut self,
-        question: impl AsyncFn(&Connection) -> Result<T, CallError>,
+        request: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         let mut backoff = BACKOFF;
-        let mut failed = 0;
+        let mut failures = 0;
         loop {
-            let request = question(&self.connection);
-            let error = match waiting(WAITING, request).await {
+            let error = match waiting(WAITING, request(&self.connection)).await {
                 Ok(response) => {
-                    self.answered(failed > 1).await;
+                    let was_outage_reported = failures > 1;
+                    self.report_responder(was_outage_reported).await;
                     return Ok(response);
                 }
                 Err(error) => error,
@@ -94,17 +94,17 @@ impl<'a> Lasting<'a> {
             if !may_pass(&error) {
                 return Err(self.session.call_failure(&error));
             }
-            // No note after the first failure: the next node may answer at once.
-            failed += 1;
-            if failed == 2 {
+            // No note after the first failure: the next node may respond at once.
+            failures += 1;
+            if failures == 2 {
                 self.output.note(&format!("{error}; retrying until a node answers (Ctrl-C to stop)"));
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    /// Tells the user if another node has answered than before, or the same one `after_silence`.
-    async fn answered(&mut self, after_silence: bool) {
+    /// Notifies the user if the responding node has changed, or if the same node responds again after a reported outage.
+    async fn report_responder(&mut self, was_outage_reported: bool) {
         let entry = self.connection.channel().entry().await;
         if entry != self.entry {
             if entry == *self.connection.endpoint() {
@@ -113,7 +113,7 @@ impl<'a> Lasting<'a> {
                 self.output.note(&format!("lost {}; continuing with {entry}", self.entry));
             }
             self.entry = entry;
-        } else if after_silence {
+        } else if was_outage_reported {
             self.output.note(&format!("{entry} answers again"));
         }
     }
@@ -138,7 +138,7 @@ mod tests {
 
     fn others_of(endpoint: &str, nodes: &[NodeInfo]) -> Vec<String> {
         let options = ConnectOptions::new(endpoint.parse().expect("an endpoint"));
-        others(&options, nodes).iter().map(ToString::to_string).collect()
+        fallback_endpoints(&options, nodes).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
         let mut nodes: Vec<_> = (0..20).map(|at| node(at, MemberState::Alive)).collect();
         nodes[0].state = MemberState::Down.into();
         let others = others_of("10.0.0.1:8001", &nodes);
-        assert_eq!((others.len(), others[0].as_str()), (2 * OTHERS, "10.0.0.2:8001"));
+        assert_eq!((others.len(), others[0].as_str()), (2 * FALLBACK_NODES_MAX, "10.0.0.2:8001"));
         assert_eq!(others[1], "192.168.0.1:8001");
         assert_eq!(others_of("unix:/run/p2p/node.sock", &nodes), [""; 0]);
         assert_eq!(others_of("http://127.0.0.1:8001", &nodes), [""; 0]);
