@@ -8,7 +8,7 @@
 
 use super::{
     service::known_fields,
-    setting::{InvalidValue, Setting, list, show_fields, show_list, text},
+    setting::{InvalidValue, Setting, fields_to_yaml, list, list_to_yaml, text},
 };
 use p2p_types::{
     Scope,
@@ -28,7 +28,7 @@ pub(crate) const MAX_ALLOWED: usize = 64;
 
 /// Methods that rules may open to anybody. All other system methods change the cluster or establish trust between its
 /// nodes: a rule can only restrict which admins may call them.
-const OPEN: [&str; 13] = [
+const PUBLIC_METHODS: [&str; 13] = [
     "*",
     "grpc.health.v1.Health/*",
     "grpc.reflection.v1.ServerReflection/*",
@@ -43,11 +43,11 @@ const OPEN: [&str; 13] = [
     "p2p.v1.SystemService/GetInfo",
     "p2p.v1.SystemService/GetMetrics",
 ];
-/// Methods that rules may open to callers with a certificate or token, but not to anonymous ones.
-const EVIDENCED: [&str; 3] =
+/// Methods that rules may open to callers with a certificate or token, but not to anonymous clients.
+const AUTHENTICATED_METHODS: [&str; 3] =
     ["p2p.v1.RegistryService/ListServices", "p2p.v1.RpcService/Broadcast", "p2p.v1.RpcService/Call"];
 /// Methods that no rule may cover, because nodes need them to join the cluster and to stay members.
-const UNTOUCHED: [&str; 4] = [
+const MEMBERSHIP_METHODS: [&str; 4] = [
     "p2p.v1.GossipService/*",
     "p2p.v1.RelayService/*",
     "p2p.v1.SessionService/*",
@@ -63,7 +63,7 @@ pub const LOCAL_ACTS: [&str; 6] = [
     "p2p.v1.SystemService/Reload",
 ];
 /// Methods that rules may open to admins, and to tokens whose scope names them.
-const MINTERS: [&str; 1] = ["p2p.v1.AuthService/IssueToken"];
+const TOKEN_ISSUING_METHODS: [&str; 1] = ["p2p.v1.AuthService/IssueToken"];
 
 /// One rule: only the listed callers may call the matching methods.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,21 +75,21 @@ pub struct AccessRule {
 }
 
 impl AccessRule {
-    /// Whether it admits anonymous callers.
+    /// Whether the rule admits anonymous callers.
     pub fn widens(&self) -> bool {
         self.allow.contains(&Allow::Anonymous)
     }
 
-    /// Why the rule is not allowed, if it is not.
-    fn forbidden(&self) -> Option<String> {
+    /// The reason to reject the rule, if it covers methods that rules may not change or may not open to these callers.
+    fn rejection_reason(&self) -> Option<String> {
         for glob in self.methods.globs() {
-            if means_any(&UNTOUCHED, glob) {
+            if overlaps_any(&MEMBERSHIP_METHODS, glob) {
                 return Some(format!("{glob} is how nodes form a cluster; no rule may change who calls it"));
             }
             if self.may_open(glob) {
                 continue;
             }
-            if within(&LOCAL_ACTS, glob) {
+            if is_covered_by(&LOCAL_ACTS, glob) {
                 return Some(format!("only admins and uid:N can be listed for {glob}"));
             }
             return Some(format!(
@@ -102,38 +102,41 @@ impl AccessRule {
 
     /// Whether the methods of `glob` may be opened to all callers that the rule lists. Admins may be listed for any method.
     fn may_open(&self, glob: &MethodGlob) -> bool {
-        let mut others = self.allow.iter().filter(|who| !who.is_admin());
-        if within(&OPEN, glob) {
+        let mut non_admins = self.allow.iter().filter(|caller| !caller.is_admin());
+        if is_covered_by(&PUBLIC_METHODS, glob) {
             true
-        } else if within(&EVIDENCED, glob) {
+        } else if is_covered_by(&AUTHENTICATED_METHODS, glob) {
             !self.allow.contains(&Allow::Anonymous)
-        } else if within(&MINTERS, glob) {
-            others.all(|who| matches!(who, Allow::Token | Allow::Subject(_)))
-        } else if within(&LOCAL_ACTS, glob) {
-            others.all(|who| matches!(who, Allow::User(_)))
+        } else if is_covered_by(&TOKEN_ISSUING_METHODS, glob) {
+            non_admins.all(|caller| matches!(caller, Allow::Token | Allow::Subject(_)))
+        } else if is_covered_by(&LOCAL_ACTS, glob) {
+            non_admins.all(|caller| matches!(caller, Allow::User(_)))
         } else {
-            others.next().is_none()
+            non_admins.next().is_none()
         }
     }
 }
 
 /// Whether a rule may list a user of this host for the method at `path`.
 pub fn may_list_users(path: &str) -> bool {
-    globs(&OPEN).chain(globs(&EVIDENCED)).chain(globs(&LOCAL_ACTS)).any(|glob| glob.matches(path))
+    parse_globs(&PUBLIC_METHODS)
+        .chain(parse_globs(&AUTHENTICATED_METHODS))
+        .chain(parse_globs(&LOCAL_ACTS))
+        .any(|glob| glob.matches(path))
 }
 
-fn globs(texts: &[&str]) -> impl Iterator<Item = MethodGlob> {
+fn parse_globs(texts: &[&str]) -> impl Iterator<Item = MethodGlob> {
     texts.iter().filter_map(|text| text.parse().ok())
 }
 
 /// Whether one of the globs in `texts` covers all methods of `glob`.
-fn within(texts: &[&str], glob: &MethodGlob) -> bool {
-    globs(texts).any(|outer| outer.covers(glob))
+fn is_covered_by(texts: &[&str], glob: &MethodGlob) -> bool {
+    parse_globs(texts).any(|outer| outer.covers(glob))
 }
 
 /// Whether `glob` covers one of the globs in `texts`, or is covered by one.
-fn means_any(texts: &[&str], glob: &MethodGlob) -> bool {
-    globs(texts).any(|other| other.covers(glob) || glob.covers(&other))
+fn overlaps_any(texts: &[&str], glob: &MethodGlob) -> bool {
+    parse_globs(texts).any(|other| other.covers(glob) || glob.covers(&other))
 }
 
 /// The rules in order; the first match decides.
@@ -146,7 +149,7 @@ impl AccessRules {
         self.0.iter().find(|rule| rule.methods.matches(path))
     }
 
-    /// All of them, in order.
+    /// All rules, in order.
     pub fn iter(&self) -> impl Iterator<Item = &AccessRule> {
         self.0.iter()
     }
@@ -162,9 +165,9 @@ impl Setting for Allow {
     const EXPECTED: &'static str =
         "anonymous, authenticated, admin, node, token, a SPIFFE id, the subject of a token, or uid:N";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
-        text(value)?.parse().map_err(|why| InvalidValue::because(value, why))
+        text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.to_string())
     }
 }
@@ -173,13 +176,15 @@ impl Setting for AccessRule {
     const EXPECTED: &'static str = "a mapping such as {methods: [shop.*], allow: [admin]}";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         let mapping = known_fields(value, "a rule", &["methods", "allow"])?;
-        let field = |name: &str| {
+        let required = |name: &str| {
             mapping.get(name).ok_or_else(|| InvalidValue::because(value, format!("{name} is missing")))
         };
-        let (methods, allow) = (field("methods")?, field("allow")?);
-        let texts = methods.as_sequence().ok_or_else(|| InvalidValue::kind(methods))?;
+        let methods = required("methods")?;
+        let allow = required("allow")?;
+        let texts = methods.as_sequence().ok_or_else(|| InvalidValue::wrong_type(methods))?;
         let texts: Vec<&str> = texts.iter().map(text).collect::<Result<_, _>>()?;
-        let scope = Scope::parse(&texts).map_err(|why: InvalidScope| InvalidValue::because(methods, why))?;
+        let scope =
+            Scope::parse(&texts).map_err(|reason: InvalidScope| InvalidValue::because(methods, reason))?;
         let allow: Vec<Allow> = list(allow, MAX_ALLOWED)?;
         if allow.is_empty() {
             return Err(InvalidValue::because(
@@ -188,13 +193,13 @@ impl Setting for AccessRule {
             ));
         }
         let rule = Self { methods: scope, allow };
-        match rule.forbidden() {
-            Some(why) => Err(InvalidValue::because(value, why)),
+        match rule.rejection_reason() {
+            Some(reason) => Err(InvalidValue::because(value, reason)),
             None => Ok(rule),
         }
     }
-    fn show(&self) -> Value {
-        show_fields([("methods", show_scope(&self.methods)), ("allow", show_list(&self.allow))])
+    fn to_yaml(&self) -> Value {
+        fields_to_yaml([("methods", scope_to_yaml(&self.methods)), ("allow", list_to_yaml(&self.allow))])
     }
 }
 
@@ -203,13 +208,13 @@ impl Setting for AccessRules {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_RULES).map(Self)
     }
-    fn show(&self) -> Value {
-        show_list(&self.0)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(&self.0)
     }
 }
 
 /// The globs of a scope, as a list.
-pub(super) fn show_scope(scope: &Scope) -> Value {
+pub(super) fn scope_to_yaml(scope: &Scope) -> Value {
     Value::Sequence(scope.globs().iter().map(|glob| Value::from(glob.to_string())).collect())
 }
 
@@ -270,8 +275,8 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_is_none_says_what_is_wrong() {
-        for (rule, why) in [
+    fn an_invalid_rule_names_its_error() {
+        for (rule, reason) in [
             ("{methods: [shop.*]}", "allow is missing"),
             ("{allow: [admin]}", "methods is missing"),
             ("{methods: [shop.*], allow: [admin], deny: [x]}", "no field deny"),
@@ -284,20 +289,20 @@ mod tests {
             ("shop", "expected a list of rules such as"),
         ] {
             let error = read(rule).expect_err(rule);
-            assert!(error.contains(why), "{rule}: {error}");
+            assert!(error.contains(reason), "{rule}: {error}");
         }
     }
 
     #[test]
     fn each_class_of_system_methods_opens_to_its_own_callers_only() {
-        for (method, fine, refused, why) in [
+        for (method, fine, refused, reason) in [
             ("RpcService/Call", "authenticated", "anonymous", "admins only"),
             ("AuthService/IssueToken", "token", "authenticated", "admins only"),
             ("SystemService/Reload", "uid:7", "token", "only admins and uid"),
         ] {
             let rule = |who: &str| read(&format!("{{methods: [p2p.v1.{method}], allow: [admin, '{who}']}}"));
             assert!(rule(fine).is_ok(), "{method}");
-            assert!(rule(refused).expect_err(method).contains(why), "{method}");
+            assert!(rule(refused).expect_err(method).contains(reason), "{method}");
         }
     }
 }

@@ -101,7 +101,7 @@ impl fmt::Display for SeedAddress {
 pub struct AdvertiseAddress {
     /// Never unspecified or multicast.
     pub ip: IpAddr,
-    /// The port, if it is not the one we listen on.
+    /// The port, if it differs from the port that this node listens on.
     pub port: Option<u16>,
 }
 
@@ -144,19 +144,22 @@ fn without_scheme(text: &str) -> &str {
     text.strip_prefix("https://").map_or(text, |rest| rest.strip_suffix('/').unwrap_or(rest))
 }
 
-/// Refuses a multicast address, and an unspecified one with the error `unspecified`.
-fn check_ip(ip: IpAddr, unspecified: InvalidAddress) -> Result<(), InvalidAddress> {
+/// Refuses multicast and unspecified addresses. The caller supplies `if_unspecified`, because the advice differs by key.
+fn check_ip(ip: IpAddr, if_unspecified: InvalidAddress) -> Result<(), InvalidAddress> {
     match ip {
-        ip if ip.is_unspecified() => Err(unspecified),
+        ip if ip.is_unspecified() => Err(if_unspecified),
         ip if ip.is_multicast() => Err(InvalidAddress::Multicast),
         _ => Ok(()),
     }
 }
 
 fn parse_port(text: &str) -> Result<u16, InvalidAddress> {
-    // `parse` alone would accept a plus sign.
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|port| digits && *port != 0).ok_or(InvalidAddress::Port)
+    // `parse` by itself would accept a plus sign.
+    let is_all_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    match text.parse::<u16>() {
+        Ok(port) if is_all_digits && port != 0 => Ok(port),
+        Ok(_) | Err(_) => Err(InvalidAddress::Port),
+    }
 }
 
 fn parse_host(text: &str) -> Result<SeedHost, InvalidAddress> {
@@ -169,8 +172,8 @@ fn parse_host(text: &str) -> Result<SeedHost, InvalidAddress> {
     }
     let name = text.strip_suffix('.').unwrap_or(text);
     // No top-level domain is numeric, so a name that ends in a number is a mistyped IPv4 address.
-    let numeric_end = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
-    if name.len() > MAX_NAME_LEN || numeric_end || !name.split('.').all(is_label) {
+    let ends_in_number = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
+    if name.len() > MAX_NAME_LEN || ends_in_number || !name.split('.').all(is_label) {
         return Err(InvalidAddress::Host);
     }
     Ok(SeedHost::Name(name.to_ascii_lowercase()))
@@ -211,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_says_what_it_lacks() {
-        for (text, why) in [
+    fn an_invalid_seed_names_its_error() {
+        for (text, reason) in [
             ("10.0.0.1", InvalidAddress::NoPort),
             ("", InvalidAddress::NoPort),
             ("[::1]", InvalidAddress::NoPort),
@@ -233,7 +236,7 @@ mod tests {
             ("[::]:1", InvalidAddress::UnspecifiedSeed),
             ("224.0.0.1:1", InvalidAddress::Multicast),
         ] {
-            assert_eq!(text.parse::<SeedAddress>(), Err(why), "{text:?}");
+            assert_eq!(text.parse::<SeedAddress>(), Err(reason), "{text:?}");
         }
     }
 
@@ -249,7 +252,7 @@ mod tests {
             assert_eq!(address.socket_addr(8001).to_string(), full);
             assert_eq!(address.to_string(), text);
         }
-        for (text, why) in [
+        for (text, reason) in [
             ("0.0.0.0", InvalidAddress::Unspecified),
             ("0.0.0.0:8001", InvalidAddress::Unspecified),
             ("::", InvalidAddress::Unspecified),
@@ -258,7 +261,7 @@ mod tests {
             ("ff02::1", InvalidAddress::Multicast),
             ("host:8001", InvalidAddress::NotAnIp),
         ] {
-            assert_eq!(text.parse::<AdvertiseAddress>(), Err(why), "{text:?}");
+            assert_eq!(text.parse::<AdvertiseAddress>(), Err(reason), "{text:?}");
         }
     }
 

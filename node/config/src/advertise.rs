@@ -13,13 +13,15 @@ const NOWHERE_V6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 
 
 /// Whether this host reaches others by IPv6 only.
 pub fn is_ipv6_only() -> bool {
-    let by_default = [NOWHERE, NOWHERE_V6].into_iter().find_map(source_towards);
-    by_default.or_else(|| of_interface((Ipv6Addr::UNSPECIFIED, 0).into())).is_some_and(|ip| ip.is_ipv6())
+    let default_source = [NOWHERE, NOWHERE_V6].into_iter().find_map(source_towards);
+    let own_address =
+        default_source.or_else(|| dialable_interface_address((Ipv6Addr::UNSPECIFIED, 0).into()));
+    own_address.is_some_and(|ip| ip.is_ipv6())
 }
 
-/// The addresses to advertise for a node that listens on `listening`, most preferred first: the configured ones;
-/// otherwise the bound address, unless it is unspecified; otherwise the source address towards a seed or of the default
-/// route; otherwise that of an interface; otherwise loopback. An outbound-only node has one that cannot be dialled.
+/// The addresses to advertise for a node that listens on `listening`, most preferred first. The first of these that exists is
+/// used: the configured addresses; the bound address, unless it is unspecified; the source address towards a seed or of the
+/// default route; the address of an interface; loopback. An outbound-only node gets a placeholder that cannot be dialled.
 pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr> {
     let port = listening.port();
     if config.outbound_only {
@@ -34,19 +36,19 @@ pub async fn addresses(config: &Config, listening: SocketAddr) -> Vec<SocketAddr
     let seeds = &config.coordinator_addresses;
     // In parallel, so that silent name servers cost only one timeout.
     let resolved = join_all(seeds.iter().map(resolve)).await.concat();
-    let found =
-        towards_others(listening, seeds, resolved, source_towards).or_else(|| of_interface(listening));
-    if found.is_none() {
+    let own_ip = source_towards_seeds(listening, seeds, resolved, source_towards)
+        .or_else(|| dialable_interface_address(listening));
+    if own_ip.is_none() {
         p2p_types::warn!(
             "no route to other hosts; advertising loopback, which they cannot reach (set advertise_addresses instead)"
         );
     }
-    vec![SocketAddr::new(found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port)]
+    vec![SocketAddr::new(own_ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port)]
 }
 
-/// The address to advertise in place of `current`, if the host no longer reaches any of `others` from that.
+/// The address to advertise in place of `current`, if the host no longer reaches any of `others` from `current`.
 pub fn successor(current: IpAddr, listening: SocketAddr, others: &[SocketAddr]) -> Option<IpAddr> {
-    let sources: Vec<_> = targets(listening, others).filter_map(source_towards).collect();
+    let sources: Vec<_> = route_targets(listening, others).filter_map(source_towards).collect();
     // In a cluster on one host, loopback is right whatever other routes there are.
     if sources.contains(&current) {
         return None;
@@ -58,14 +60,15 @@ pub fn successor(current: IpAddr, listening: SocketAddr, others: &[SocketAddr]) 
     if !current.is_loopback() && is_local(current) {
         return None;
     }
-    of_interface(listening)
+    dialable_interface_address(listening)
 }
 
-/// The addresses whose routes tell how others reach a node on `listening`: `others`, and then those of the default routes.
-fn targets(listening: SocketAddr, others: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+/// The addresses whose routes reveal how peers reach a node on `listening`: `others`, and then an address behind each default
+/// route.
+fn route_targets(listening: SocketAddr, others: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
     // A socket on [::] accepts IPv4, too.
-    let is_heard = move |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
-    others.iter().copied().chain([NOWHERE, NOWHERE_V6]).filter(is_heard)
+    let has_accepted_family = move |target: &SocketAddr| listening.is_ipv6() || target.is_ipv4();
+    others.iter().copied().chain([NOWHERE, NOWHERE_V6]).filter(has_accepted_family)
 }
 
 /// Whether this host has the address.
@@ -97,7 +100,7 @@ pub fn interface_addresses() -> std::io::Result<Vec<IpAddr>> {
 }
 
 /// The first address of a running interface that others could dial, IPv4 before IPv6.
-fn of_interface(listening: SocketAddr) -> Option<IpAddr> {
+fn dialable_interface_address(listening: SocketAddr) -> Option<IpAddr> {
     let mut dialable = Vec::new();
     for interface in nix::ifaddrs::getifaddrs().ok()? {
         if !interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_RUNNING) {
@@ -119,27 +122,27 @@ fn of_interface(listening: SocketAddr) -> Option<IpAddr> {
     dialable.into_iter().filter(|ip| !ip.is_loopback()).min_by_key(IpAddr::is_ipv6)
 }
 
-/// The `source` address towards other nodes: that of the route to one of `resolved`, the addresses of `seeds`, or else of
-/// the default route. Loopback counts only if all seeds name it, as in a cluster on one host. A host name that resolves to
-/// loopback is this host's own (Debian's /etc/hosts maps it to 127.0.1.1); if we advertised that, others would dial
+/// This host's source address on the route to a seed, or else on the default route. `resolved` has the addresses of `seeds`, and
+/// `source` looks up a route. Loopback is accepted only if all seeds name it, as in a cluster on one host. A host name that
+/// resolves to loopback is this host's own (Debian's /etc/hosts maps it to 127.0.1.1); if we advertised that, others would dial
 /// themselves.
-fn towards_others(
+fn source_towards_seeds(
     listening: SocketAddr,
     seeds: &[SeedAddress],
     resolved: Vec<SocketAddr>,
     source: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Option<IpAddr> {
     let on_one_host = is_on_one_host(seeds);
-    let mut sources = targets(listening, &resolved).filter_map(source);
+    let mut sources = route_targets(listening, &resolved).filter_map(source);
     sources.find(|ip| on_one_host || !ip.is_loopback())
 }
 
-/// Whether `seeds` are those of a cluster on one host.
+/// Whether there are seeds and all name loopback, as in a cluster on one host.
 pub fn is_on_one_host(seeds: &[SeedAddress]) -> bool {
-    !seeds.is_empty() && seeds.iter().all(says_loopback)
+    !seeds.is_empty() && seeds.iter().all(names_loopback)
 }
 
-fn says_loopback(seed: &SeedAddress) -> bool {
+fn names_loopback(seed: &SeedAddress) -> bool {
     match &seed.host {
         SeedHost::Ip(ip) => ip.is_loopback(),
         SeedHost::Name(name) => name == "localhost",
@@ -151,13 +154,13 @@ fn source_towards(target: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if target.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(target).ok()?;
-    // A router may offer a default route without an address, and nobody could dial the link-local one.
-    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    socket
-        .local_addr()
-        .ok()
-        .map(|address| address.ip())
-        .filter(|ip| !ip.is_unspecified() && !is_link_local(ip))
+    let source = socket.local_addr().ok()?.ip();
+    // A router may offer a default route without an address, and nobody could dial the link-local address.
+    let is_link_local = matches!(source, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    if source.is_unspecified() || is_link_local {
+        return None;
+    }
+    Some(source)
 }
 
 #[cfg(test)]
@@ -199,12 +202,12 @@ mod tests {
             };
             own.parse::<IpAddr>().ok()
         };
-        let found = towards_others(listening.parse().expect("an address"), &seeds, resolved, source);
+        let found = source_towards_seeds(listening.parse().expect("an address"), &seeds, resolved, source);
         found.expect("there is a route").to_string()
     }
 
     #[test]
-    fn a_name_that_leads_to_this_host_itself_tells_nobody_where_it_is() {
+    fn a_name_that_resolves_to_this_host_does_not_decide_its_address() {
         let (any, both) = ("0.0.0.0:8001", &["127.0.1.1:8001", "10.0.0.2:8001"]);
         assert_eq!(found(any, both, both), "10.0.0.1");
         assert_eq!(found(any, &["c-1:8001", "c-2:8001"], both), "10.0.0.1");

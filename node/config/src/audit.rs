@@ -12,7 +12,7 @@ pub enum AuditTarget {
 }
 
 impl AuditTarget {
-    /// The file, unless it is stderr.
+    /// The file, unless the target is stderr.
     pub fn file(&self) -> Option<&std::path::Path> {
         match self {
             Self::File(path) => Some(path),

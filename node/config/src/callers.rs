@@ -1,4 +1,4 @@
-//! The callers in a node's configuration that are valid, but probably not those whom its author meant.
+//! The callers in a node's configuration that are valid, but probably mistyped.
 
 use crate::{
     Config,
@@ -13,20 +13,21 @@ impl Config {
         let limited = self.rate_limit_overrides.0.iter().flat_map(|rule| &rule.clients);
         let allowed = self.access.iter().flat_map(|rule| &rule.allow);
         let mut warnings = BTreeSet::new();
-        warnings.extend(limited.filter_map(|caller| warning("rate_limit_overrides", caller, policy)));
-        warnings.extend(allowed.filter_map(|caller| warning("access", caller, policy)));
+        warnings.extend(limited.filter_map(|caller| caller_warning("rate_limit_overrides", caller, policy)));
+        warnings.extend(allowed.filter_map(|caller| caller_warning("access", caller, policy)));
         warnings.into_iter().collect()
     }
 }
 
-fn warning(key: &str, caller: &Allow, policy: &Policy) -> Option<String> {
+/// A warning if `caller`, listed under `key`, is a workload that `policy` lacks, or a subject that looks mistyped.
+fn caller_warning(key: &str, caller: &Allow, policy: &Policy) -> Option<String> {
     if let Some(workload) = caller.workload() {
-        let why = undeclared_workload(workload, policy)?;
-        return Some(format!("{key}: {caller}: the policy has {why}"));
+        let reason = undeclared_workload(workload, policy)?;
+        return Some(format!("{key}: {caller}: the policy has {reason}"));
     }
     let Allow::Subject(subject) = caller else { return None };
-    let why = odd_subject(subject.as_str(), policy)?;
-    Some(format!("{key}: {why}"))
+    let reason = odd_subject(subject.as_str(), policy)?;
+    Some(format!("{key}: {reason}"))
 }
 
 #[cfg(test)]

@@ -17,19 +17,19 @@ use tracing_subscriber::EnvFilter;
 
 /// Maximum length of a zone name, in bytes.
 const MAX_ZONE_LEN: usize = 63;
-/// Smallest useful message limit, in bytes: room for a call with its metadata.
+/// Smallest useful message limit, in bytes: enough for a call with its metadata.
 const MIN_MESSAGE_BYTES: u32 = 1024;
 /// Smallest useful budget for waiting data, in bytes.
 const MIN_BUFFER_BYTES: u32 = 16 << 20;
 
-/// A node accepts 64 connections from another. Each call thread has one, and two while a certificate is renewed.
+/// A node accepts 64 connections from another node. Each call thread has one connection, and two while a certificate is renewed.
 const CALL_THREADS_MAX: u32 = 24;
 
 /// Shortest lifetime of an enrolled certificate: it leaves time for a renewal and a few retries.
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 /// Shortest `member_absent_after`: a restart must fit into it.
 const MIN_ABSENCE: Duration = Duration::from_secs(10);
-/// Lifetimes of a token signer. Revocations are kept for as long as the tokens of the longest one last.
+/// Lifetimes of a token signer. Revocations are retained for as long as the tokens of the longest-lived signer last.
 const SIGNER_TTL: RangeInclusive<Duration> = Duration::from_secs(30)..=Duration::from_hours(90 * 24);
 const MAX_COORDINATOR_CA_TTL: Duration = Duration::from_hours(365 * 24);
 
@@ -40,71 +40,80 @@ pub fn is_zone(text: &str) -> bool {
 
 /// All violations. A rule is skipped if a value that it needs is itself invalid.
 pub(super) fn across_keys(parsed: &Parsed, sources: &Sources) -> Vec<ConfigError> {
-    let mut check = Check { sources, errors: Vec::new() };
-    check.gossip_intervals(parsed);
-    check.positive_durations(parsed);
-    check.plain_text_on_loopback(parsed);
-    check.bursts(parsed);
-    check.distinct_files(parsed);
-    check.texts(parsed);
-    check.sizes(parsed);
-    check.minimum_durations(parsed);
-    check.only_workers_are_ephemeral(parsed);
-    check.only_coordinators_exchange_tokens(parsed);
-    check.issuer_lifetimes(parsed);
-    check.loops(parsed);
-    check.outbound_only(parsed);
-    check.public_certificate(parsed);
-    check.errors
+    let mut validator = Validator { sources, errors: Vec::new() };
+    validator.gossip_intervals(parsed);
+    validator.positive_durations(parsed);
+    validator.plain_text_on_loopback(parsed);
+    validator.positive_bursts(parsed);
+    validator.distinct_files(parsed);
+    validator.zone_and_log_level(parsed);
+    validator.sizes(parsed);
+    validator.minimum_durations(parsed);
+    validator.only_workers_are_ephemeral(parsed);
+    validator.only_coordinators_exchange_tokens(parsed);
+    validator.issuer_lifetimes(parsed);
+    validator.no_upstream_loops(parsed);
+    validator.outbound_only(parsed);
+    validator.public_certificate(parsed);
+    validator.errors
 }
 
-struct Check<'a> {
+/// Applies the rules, one method for each, and collects their violations.
+struct Validator<'a> {
     sources: &'a Sources,
     errors: Vec<ConfigError>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Reports a violation at the first of `keys` that was set explicitly.
-    fn refuse(&mut self, keys: &[&'static str], why: String) {
-        let set = keys.iter().copied().find(|key| self.sources.is_given(key));
-        if let Some(key) = set.or(keys.first().copied()) {
+    fn add_error(&mut self, keys: &[&'static str], reason: String) {
+        let given_key = keys.iter().copied().find(|key| self.sources.is_given(key));
+        if let Some(key) = given_key.or(keys.first().copied()) {
             let origin = self.sources.origin(key);
-            self.errors.push(ConfigError { origin, key: Some(key.to_owned()), problem: Problem::Rule(why) });
+            self.errors.push(ConfigError {
+                origin,
+                key: Some(key.to_owned()),
+                problem: Problem::Rule(reason),
+            });
         }
     }
 
+    /// The byte limits are large enough to work, and there are not too many call threads.
     fn sizes(&mut self, parsed: &Parsed) {
-        for (key, bytes, least) in [
+        for (key, bytes, min) in [
             ("rpc_max_message_bytes", parsed.rpc_max_message_bytes, MIN_MESSAGE_BYTES),
             ("buffer_max_bytes", parsed.buffer_max_bytes, MIN_BUFFER_BYTES),
         ] {
             if let Some(bytes) = bytes
-                && bytes < least
+                && bytes < min
             {
-                self.refuse(&[key], format!("found {bytes}, expected at least {least}"));
+                self.add_error(&[key], format!("found {bytes}, expected at least {min}"));
             }
         }
         if let Some(Some(threads)) = parsed.call_threads
             && threads > CALL_THREADS_MAX
         {
-            self.refuse(&["call_threads"], format!("found {threads}, expected at most {CALL_THREADS_MAX}"));
+            self.add_error(
+                &["call_threads"],
+                format!("found {threads}, expected at most {CALL_THREADS_MAX}"),
+            );
         }
     }
 
     fn minimum_durations(&mut self, parsed: &Parsed) {
-        for (key, time, least) in [
+        for (key, duration, min) in [
             ("enrolled_certificate_ttl", parsed.enrolled_certificate_ttl, MIN_CERTIFICATE_TTL),
             ("member_absent_after", parsed.member_absent_after, MIN_ABSENCE),
         ] {
-            if time.is_some_and(|time| time < least) {
-                self.refuse(&[key], format!("expected a duration of at least {}", format_duration(least)));
+            if duration.is_some_and(|duration| duration < min) {
+                self.add_error(&[key], format!("expected a duration of at least {}", format_duration(min)));
             }
         }
     }
 
     fn only_workers_are_ephemeral(&mut self, parsed: &Parsed) {
         if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
-            self.refuse(&["ephemeral"], "only a worker can be ephemeral".to_owned());
+            self.add_error(&["ephemeral"], "only a worker can be ephemeral".to_owned());
         }
     }
 
@@ -134,13 +143,13 @@ impl Check<'_> {
     fn duration_within(
         &mut self,
         key: &'static str,
-        time: Option<Duration>,
+        duration: Option<Duration>,
         range: RangeInclusive<Duration>,
     ) {
-        if time.is_some_and(|time| !range.contains(&time)) {
-            let least = format_duration(*range.start());
-            let most = format_duration(*range.end());
-            self.refuse(&[key], format!("expected a duration from {least} to {most}"));
+        if duration.is_some_and(|duration| !range.contains(&duration)) {
+            let min = format_duration(*range.start());
+            let max = format_duration(*range.end());
+            self.add_error(&[key], format!("expected a duration from {min} to {max}"));
         }
     }
 
@@ -150,11 +159,11 @@ impl Check<'_> {
             return;
         }
         if parsed.coordinator_mode == Some(true) {
-            let why = "hosts must reach a coordinator to join, so it cannot be outbound-only";
-            self.refuse(&["outbound_only"], why.to_owned());
+            let reason = "hosts must reach a coordinator to join, so it cannot be outbound-only";
+            self.add_error(&["outbound_only"], reason.to_owned());
         } else if parsed.advertise_addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
-            let why = "nobody dials an outbound-only node; remove advertise_addresses";
-            self.refuse(&["outbound_only"], why.to_owned());
+            let reason = "nobody dials an outbound-only node; remove advertise_addresses";
+            self.add_error(&["outbound_only"], reason.to_owned());
         }
     }
 
@@ -162,20 +171,20 @@ impl Check<'_> {
     fn public_certificate(&mut self, parsed: &Parsed) {
         let (Some(cert), Some(key)) = (&parsed.public_cert_file, &parsed.public_key_file) else { return };
         if cert.is_some() != key.is_some() {
-            let why = "set both public_cert_file and public_key_file, or neither";
-            self.refuse(&["public_cert_file", "public_key_file"], why.to_owned());
+            let reason = "set both public_cert_file and public_key_file, or neither";
+            self.add_error(&["public_cert_file", "public_key_file"], reason.to_owned());
         }
     }
 
     /// No upstream or health URL is one of the node's own listeners, and no upstream is its socket.
-    fn loops(&mut self, parsed: &Parsed) {
+    fn no_upstream_loops(&mut self, parsed: &Parsed) {
         let Some(services) = &parsed.services else { return };
         for (index, entry) in services.entries().iter().enumerate() {
             let origin_of_listener_at = |address: &crate::UpstreamAddress| {
                 let listener = parsed.listeners.iter().flatten().position(|own| own.is(address))?;
                 Some(self.sources.item_origin("listeners", listener))
             };
-            let why = if let Some(origin) = origin_of_listener_at(&entry.upstream) {
+            let reason = if let Some(origin) = origin_of_listener_at(&entry.upstream) {
                 format!("an upstream is this node's own listener ({origin})")
             } else if let Some(url) = &entry.health_url
                 && let Some(address) = url.address()
@@ -190,12 +199,13 @@ impl Check<'_> {
             self.errors.push(ConfigError {
                 origin: self.sources.item_origin("services", index),
                 key: Some("services".to_owned()),
-                problem: Problem::Rule(why),
+                problem: Problem::Rule(reason),
             });
         }
     }
 
-    /// The shortest, the initial and the longest interval are in that order. An initial one that is not given follows the others.
+    /// The shortest, the initial and the longest interval are in that order. An initial interval that is not given is derived
+    /// from the other two, so it needs no check.
     fn gossip_intervals(&mut self, parsed: &Parsed) {
         let mut ascending = vec![("gossip_interval_min", parsed.gossip_interval_min)];
         if self.sources.is_given("gossip_interval_current") {
@@ -205,13 +215,13 @@ impl Check<'_> {
         for pair in ascending.windows(2) {
             let &[(low, Some(low_value)), (high, Some(high_value))] = pair else { continue };
             if low_value > high_value {
-                let why = format!(
+                let reason = format!(
                     "{low} ({}) is above {high} ({}), expected gossip_interval_min <= gossip_interval_current \
                      <= gossip_interval_max",
                     format_duration(low_value),
                     format_duration(high_value),
                 );
-                self.refuse(&[high, low], why);
+                self.add_error(&[high, low], reason);
             }
         }
     }
@@ -227,7 +237,7 @@ impl Check<'_> {
             ("http_preface_timeout", parsed.http_preface_timeout),
         ] {
             if value == Some(Duration::ZERO) {
-                self.refuse(&[key], "found 0, expected a duration above zero".to_owned());
+                self.add_error(&[key], "found 0, expected a duration above zero".to_owned());
             }
         }
     }
@@ -237,16 +247,16 @@ impl Check<'_> {
         let (Some(false), Some(bind)) = (parsed.https_enabled, parsed.bind_address) else { return };
         if !bind.to_canonical().is_loopback() {
             let loopback = if matches!(bind, IpAddr::V4(_)) { "127.0.0.1" } else { "::1" };
-            let why = format!(
+            let reason = format!(
                 "without TLS a node listens on loopback only and bind_address is {bind}, expected https_enabled: \
                  true or bind_address: \"{loopback}\""
             );
-            self.refuse(&["https_enabled"], why);
+            self.add_error(&["https_enabled"], reason);
         }
     }
 
     /// While rate limits are enabled, no burst is 0.
-    fn bursts(&mut self, parsed: &Parsed) {
+    fn positive_bursts(&mut self, parsed: &Parsed) {
         if parsed.rate_limit_enabled != Some(true) {
             return;
         }
@@ -258,35 +268,36 @@ impl Check<'_> {
             ("rate_limit_default_burst", parsed.rate_limit_default_burst),
         ] {
             if burst == Some(0) {
-                let why = "a burst of 0 lets no request through, expected at least 1, or rate_limit_enabled: \
-                           false for no limits";
-                self.refuse(&[key], why.to_owned());
+                let reason = "a burst of 0 lets no request through, expected at least 1, or rate_limit_enabled: \
+                              false for no limits";
+                self.add_error(&[key], reason.to_owned());
             }
         }
     }
 
-    /// A file that the node writes as a whole, or appends to, has no room for anything else.
+    /// A file that the node writes as a whole, or appends to, must not be named by any other key.
     fn distinct_files(&mut self, parsed: &Parsed) {
-        let mut taken = files_read(parsed);
+        let mut files_in_use = files_read(parsed);
         for file in files_written(parsed) {
-            for other in taken.iter().filter(|other| other.path == file.path) {
-                let why = format!("{} and {} name the same file, expected one for each", other.key, file.key);
-                self.refuse(&[file.key, other.key], why);
+            for other in files_in_use.iter().filter(|other| other.path == file.path) {
+                let reason =
+                    format!("{} and {} name the same file, expected one for each", other.key, file.key);
+                self.add_error(&[file.key, other.key], reason);
             }
-            taken.push(file);
+            files_in_use.push(file);
         }
     }
 
     /// The zone and the log level are well-formed.
-    fn texts(&mut self, parsed: &Parsed) {
+    fn zone_and_log_level(&mut self, parsed: &Parsed) {
         if let Some(zone) = &parsed.zone
             && !is_zone(zone)
         {
-            let why = format!("expected at most {MAX_ZONE_LEN} bytes without control characters");
-            self.refuse(&["zone"], why);
+            let reason = format!("expected at most {MAX_ZONE_LEN} bytes without control characters");
+            self.add_error(&["zone"], reason);
         }
-        if let Some(why) = parsed.log_level.as_deref().and_then(wrong_log_level) {
-            self.refuse(&["log_level"], why);
+        if let Some(reason) = parsed.log_level.as_deref().and_then(log_level_error) {
+            self.add_error(&["log_level"], reason);
         }
     }
 }
@@ -347,13 +358,13 @@ fn files_written(parsed: &Parsed) -> Vec<NamedFile> {
     files
 }
 
-/// The value of a key that may be empty, if it is valid and set.
+/// The path of an optional key. In `parsed`, the outer `None` means an invalid value, and the inner `None` an unset key.
 fn optional_path(parsed: &Option<Option<PathBuf>>) -> Option<&Path> {
     parsed.as_ref()?.as_deref()
 }
 
-/// Why `text` is not a valid log filter. The filter takes any single word for a target, so mistyped levels are caught here.
-fn wrong_log_level(text: &str) -> Option<String> {
+/// Why `text` is not a valid log filter. The filter takes any single word for a log target, so mistyped levels are caught here.
+fn log_level_error(text: &str) -> Option<String> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let expected = "expected error, warn, info, debug, trace, or a filter such as info,p2p_node=debug";
     if text.trim().is_empty() {
@@ -363,12 +374,12 @@ fn wrong_log_level(text: &str) -> Option<String> {
     if let Err(error) = EnvFilter::builder().parse(&filter) {
         return Some(format!("found {text:?} ({error}), {expected}"));
     }
-    for word in filter.split(',').map(str::trim) {
-        let lower = word.to_ascii_lowercase();
+    for directive in filter.split(',').map(str::trim) {
+        let lower = directive.to_ascii_lowercase();
         if !LEVELS.contains(&lower.as_str())
             && let Some(level) = nearest(&lower, LEVELS)
         {
-            return Some(format!("found {word:?}, did you mean {level}?"));
+            return Some(format!("found {directive:?}, did you mean {level}?"));
         }
     }
     None

@@ -4,7 +4,7 @@ use super::{
     Config, Listener, UpstreamAddress,
     listener::MAX_LISTENERS,
     service::HealthUrl,
-    setting::{InvalidValue, Setting, list, show_list},
+    setting::{InvalidValue, Setting, list, list_to_yaml},
 };
 use serde_yaml::Value;
 use std::{fmt, net::SocketAddr, ops::RangeInclusive};
@@ -53,7 +53,7 @@ impl Setting for PortRange {
             )
         })
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         self.to_string().into()
     }
 }
@@ -63,44 +63,44 @@ impl Setting for Vec<PortRange> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_RANGES)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
 /// A listener that the policy declares for this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declared {
-    /// Its settings.
+    /// The listener's settings.
     pub listener: Listener,
-    /// Why it is not open.
+    /// The reason why the listener is not open; `None` if nothing prevents it.
     pub problem: Option<String>,
 }
 
-/// Whether `policy_listener_ports` has the port of `address`, which is on loopback.
+/// Whether `address` is on loopback, and `policy_listener_ports` has its port.
 pub fn is_open_to_policy(config: &Config, address: SocketAddr) -> bool {
     address.ip().is_loopback()
         && config.policy_listener_ports.iter().any(|port| port.contains(address.port()))
 }
 
 /// Decides which of the `declared` listeners a node with `config` tries to open. `registered` has the addresses of its upstreams
-/// and of their health URLs. Listeners for which the node has one of its own are left out, and so are all if
-/// `policy_listener_ports` is empty.
+/// and of their health URLs. A declared listener is left out if one of the node's own listeners replaces it. If
+/// `policy_listener_ports` is empty, all are left out.
 pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddress]) -> Vec<Declared> {
     let mut planned = Vec::new();
     if config.policy_listener_ports.is_empty() {
         return planned;
     }
-    // The node's own listeners have a limit of their own, so that a new one never displaces one of the policy.
-    let mut count = 0;
+    // The node's own listeners have a separate limit, so that adding one never displaces a listener of the policy.
+    let mut accepted = 0;
     for listener in declared {
-        if config.listeners.iter().any(|own| stands_in_for(own, listener)) {
+        if config.listeners.iter().any(|own| replaces(own, listener)) {
             continue;
         }
-        let mut problem = objection(config, listener, registered);
+        let mut problem = rejection_reason(config, listener, registered);
         if problem.is_none() {
-            count += 1;
-            if count > MAX_LISTENERS {
+            accepted += 1;
+            if accepted > MAX_LISTENERS {
                 problem = Some(format!("a node opens at most {MAX_LISTENERS} listeners of the policy"));
             }
         }
@@ -109,8 +109,9 @@ pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddres
     planned
 }
 
-fn stands_in_for(own: &Listener, declared: &Listener) -> bool {
-    // A listener of the node has no name.
+/// Whether the node's `own` listener already does all that the `declared` listener would do.
+fn replaces(own: &Listener, declared: &Listener) -> bool {
+    // The node's own listeners have no names, so they cannot replace a named listener.
     declared.name.is_none()
         && own.covers(declared.listen)
         && own.protocol == declared.protocol
@@ -118,7 +119,7 @@ fn stands_in_for(own: &Listener, declared: &Listener) -> bool {
 }
 
 /// Why the host does not let the policy have the address of `listener`.
-fn objection(config: &Config, listener: &Listener, registered: &[UpstreamAddress]) -> Option<String> {
+fn rejection_reason(config: &Config, listener: &Listener, registered: &[UpstreamAddress]) -> Option<String> {
     if let Some(own) = config.listeners.iter().find(|own| own.overlaps(listener.listen)) {
         return Some(format!(
             "the node's own listener {} leads to {} ({})",
@@ -170,7 +171,7 @@ mod tests {
         ] {
             assert_eq!(planned(keys, &[]), None, "{keys}");
         }
-        for (keys, registered, why) in [
+        for (keys, registered, reason) in [
             ("policy_listener_ports: [80, 15433-20000]", &[][..], "policy_listener_ports"),
             ("listeners: [{listen: '0.0.0.0:15432', service: cache}]", &[], "leads to cache"),
             ("listeners: [{listen: 15432, service: db, protocol: http}]", &[], "leads to db (http)"),
@@ -183,12 +184,12 @@ mod tests {
             ),
         ] {
             let problem = planned(keys, registered).unwrap().unwrap();
-            assert!(problem.contains(why), "{keys}: {problem}");
+            assert!(problem.contains(reason), "{keys}: {problem}");
         }
     }
 
     #[test]
-    fn the_nodes_own_listeners_take_no_room_from_those_of_the_policy() {
+    fn the_nodes_own_listeners_do_not_use_up_the_limit_of_the_policy() {
         let from = |port: usize| {
             let entries: Vec<_> = (0..MAX_LISTENERS).map(|at| format!("{{listen: {}}}", port + at)).collect();
             config(&format!("listeners: [{}]", entries.join(", ")))

@@ -1,4 +1,4 @@
-//! Which files of the drop-in directory (`node.d/` beside `node.yaml`) count, and their texts.
+//! Lists and reads the files of the drop-in directory (`node.d/` beside `node.yaml`).
 
 use super::{error::Problem, sources::read_text, writers::Writers};
 use std::{
@@ -8,19 +8,21 @@ use std::{
 };
 
 /// The lists that a drop-in may add to.
-pub(super) const KEYS: [&str; 3] = ["services", "listeners", RULES];
-/// The list that grants rights, and so counts only in a file that no other user can write.
-pub(super) const RULES: &str = "token_exchange";
-/// Room for one file per service and listener.
+pub(super) const KEYS: [&str; 3] = ["services", "listeners", EXCHANGE_KEY];
+/// The list that grants rights, and so is accepted only from a file that no other user can write.
+pub(super) const EXCHANGE_KEY: &str = "token_exchange";
+/// Enough for one file per service and listener.
 const MAX_FILES: usize = 512;
 const MAX_TOTAL_MIB: usize = 4;
 
+/// The contents of a drop-in file, and who can change them.
 pub(super) struct DropIn {
     pub(super) text: String,
     pub(super) writers: Writers,
 }
 
-/// The drop-ins of the configuration at `main`, sorted by name. A problem of the directory comes with its own path.
+/// The drop-ins of the configuration at `main`, sorted by name. Each has its path, and its contents or its problem. A problem of
+/// the whole directory is returned as the only item, with the directory's path.
 pub(super) fn read(main: &Path) -> Vec<(PathBuf, Result<DropIn, Problem>)> {
     let directory = main.with_extension("d");
     let paths = match list(&directory) {
@@ -33,16 +35,16 @@ pub(super) fn read(main: &Path) -> Vec<(PathBuf, Result<DropIn, Problem>)> {
         let file = read_file(&path);
         bytes += file.as_ref().map_or(0, |file| file.text.len());
         if files.len() == MAX_FILES || bytes > MAX_TOTAL_MIB << 20 {
-            let why = format!("expected at most {MAX_FILES} YAML files, of {MAX_TOTAL_MIB} MiB in all");
-            return vec![(directory, Err(Problem::Rule(why)))];
+            let reason = format!("expected at most {MAX_FILES} YAML files, of {MAX_TOTAL_MIB} MiB in all");
+            return vec![(directory, Err(Problem::Rule(reason)))];
         }
         files.push((path, file));
     }
     files
 }
 
-/// The drop-ins in `directory`, sorted; none if there is no such directory. Stops at one more than [`MAX_FILES`], which shows the
-/// caller that there are too many.
+/// The drop-ins in `directory`, sorted; empty if there is no such directory. Stops at one more than [`MAX_FILES`], so that the
+/// caller can detect that there are too many.
 fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         // A dangling link is an error: a volume that is not mounted must not remove services.
@@ -50,10 +52,16 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(Vec::new()),
         entries => entries?,
     };
-    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-    // Errors are kept, so that they fail the listing.
-    let paths = paths.filter(|path| path.as_deref().map_or(true, is_drop_in));
-    let mut paths = paths.take(MAX_FILES + 1).collect::<io::Result<Vec<_>>>()?;
+    let mut paths = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if is_drop_in(&path) {
+            paths.push(path);
+        }
+        if paths.len() > MAX_FILES {
+            break;
+        }
+    }
     paths.sort();
     Ok(paths)
 }
@@ -80,6 +88,7 @@ fn read_file(path: &Path) -> Result<DropIn, Problem> {
     Ok(DropIn { text, writers })
 }
 
+/// The problem of an unreadable drop-in. [`Problem::Unreadable`] would advise `--config`, which concerns only the main file.
 fn unreadable(error: &io::Error) -> Problem {
     Problem::Rule(format!("cannot be read: {error}; make it readable for the node's user, or remove it"))
 }

@@ -30,13 +30,13 @@ pub enum InvalidDuration {
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
     let unit = if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') { "s" } else { "" };
     match humantime::parse_duration(&format!("{text}{unit}")) {
-        // The library reads `M` as months, people may mean minutes.
+        // `M` is refused: humantime reads it as months, but people may mean minutes.
         Ok(duration) if text.contains('M') || duration.subsec_nanos() % 1_000_000 != 0 => {
             Err(InvalidDuration::Form)
         }
         Ok(duration) if duration <= MAX_DURATION => Ok(duration),
         Ok(_) => Err(InvalidDuration::TooLong),
-        // It also reports fractions that are too fine as an overflow.
+        // humantime also reports fractions that are too fine as an overflow.
         Err(DurationError::NumberOverflow) if !text.contains('.') => Err(InvalidDuration::TooLong),
         Err(_) => Err(InvalidDuration::Form),
     }
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_unit_that_divides_is_shown() {
+    fn formatting_uses_the_largest_unit_that_divides() {
         for text in ["0s", "250ms", "1500ms", "5s", "90s", "2m", "1h", "30d"] {
             assert_eq!(format_duration(parse_duration(text).unwrap()), text);
         }

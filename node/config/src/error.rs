@@ -68,7 +68,7 @@ pub enum Problem {
     Value {
         /// The value, shortened.
         found: String,
-        /// Why it is invalid, if the expected type alone does not tell.
+        /// Why the value is invalid, unless the expected type explains that.
         why: Option<String>,
         /// A description of valid values.
         expected: &'static str,
@@ -78,44 +78,46 @@ pub enum Problem {
     Rule(String),
 }
 
-/// Describes an invalid value. If one item of a list has a reason, the form of the whole list is beside the point.
-fn invalid_value(found: &str, why: Option<&str>, expected: &str) -> String {
-    let Some(why) = why else { return format!("found {found}, expected {expected}") };
+/// Describes an invalid value. If an item of a list has a reason, `expected` is omitted, because it describes the whole list.
+/// Such a `found` starts with `item N: `, which `InvalidValue::in_item` adds.
+fn invalid_value(found: &str, reason: Option<&str>, expected: &str) -> String {
+    let Some(reason) = reason else { return format!("found {found}, expected {expected}") };
     if !found.starts_with("item ") {
-        return format!("found {found} ({why}), expected {expected}");
+        return format!("found {found} ({reason}), expected {expected}");
     }
     match found.strip_suffix("a mapping") {
-        Some(item) => format!("{item}{why}"),
-        None => format!("found {found} ({why})"),
+        Some(item) => format!("{item}{reason}"),
+        None => format!("found {found} ({reason})"),
     }
 }
 
 fn did_you_mean(nearest: Option<&str>) -> String {
-    nearest.map_or_else(
-        || "; `p2pctl config show-defaults` explains the known ones".to_owned(),
-        |name| format!(", did you mean {name}?"),
-    )
+    match nearest {
+        Some(name) => format!(", did you mean {name}?"),
+        None => "; `p2pctl config show-defaults` explains the known ones".to_owned(),
+    }
 }
 
 /// `text` with line breaks and other control characters escaped.
 pub(super) fn one_line(text: &str) -> String {
-    let breaks = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-    text.chars().fold(String::with_capacity(text.len()), |mut line, c| {
-        if breaks(c) {
+    let mut line = String::with_capacity(text.len());
+    for c in text.chars() {
+        let is_unicode_line_break = matches!(c, '\u{2028}' | '\u{2029}');
+        if c.is_control() || is_unicode_line_break {
             line.extend(c.escape_default());
         } else {
             line.push(c);
         }
-        line
-    })
+    }
+    line
 }
 
 /// One error.
 #[derive(Debug)]
 pub struct ConfigError {
-    /// Its location.
+    /// Where the invalid value was given.
     pub origin: Origin,
-    /// The key, if it concerns a single one.
+    /// The key, if the error concerns a single key.
     pub key: Option<String>,
     /// What is wrong and what is expected.
     pub problem: Problem,
@@ -139,7 +141,7 @@ impl std::error::Error for ConfigError {
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigErrors {
-    /// At least one; those of the file by line, then of the environment, then of `--set`.
+    /// At least one error. The errors of the file come first, by line, then those of the environment, then those of `--set`.
     pub errors: Vec<ConfigError>,
 }
 

@@ -12,7 +12,7 @@
 use super::{
     duration::format_duration,
     service::known_fields,
-    setting::{InvalidValue, Setting, list, show_fields, show_list, text},
+    setting::{InvalidValue, Setting, fields_to_yaml, list, list_to_yaml, text},
 };
 use p2p_types::{
     Scope, Subject,
@@ -36,7 +36,7 @@ const FIELDS: [&str; 10] =
 pub struct ExchangeRule {
     /// The `iss` of the ID token: an https URL.
     pub issuer: String,
-    /// The CAs that verify the issuer's server, in place of the system's.
+    /// The CAs that verify the issuer's server, in place of the system's CAs.
     pub ca_file: Option<PathBuf>,
     /// One of the `aud` of the ID token.
     pub audience: String,
@@ -64,31 +64,32 @@ impl Setting for ExchangeRule {
         Ok(Self {
             issuer: read_issuer(required("issuer")?)?,
             ca_file: optional(fields, "ca_file")?,
-            audience: read_exact(required("audience")?)?,
+            audience: read_claim_value(required("audience")?)?,
             claims: read_claims(required("claims")?)?,
             subject: read_subject(required("subject")?)?,
-            scope: scope_of(&permissions).map_err(|why| InvalidValue::because(value, why))?,
+            scope: scope_of(&permissions).map_err(|reason| InvalidValue::because(value, reason))?,
             ttl: read_ttl(fields)?,
             permissions,
         })
     }
 
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         let Permissions { scope, view, deploy, policy } = &self.permissions;
-        let flag = |is_set: bool| if is_set { Value::from(true) } else { Value::Null };
-        let texts = |items: Vec<String>| if items.is_empty() { Value::Null } else { Value::from(items) };
-        let claims = self.claims.iter().map(|(name, value)| (name.as_str(), value.show()));
-        show_fields([
-            ("issuer", self.issuer.show()),
-            ("ca_file", self.ca_file.show()),
-            ("audience", self.audience.show()),
-            ("claims", show_fields(claims)),
+        let flag_or_null = |is_set: bool| if is_set { Value::from(true) } else { Value::Null };
+        let list_or_null =
+            |items: Vec<String>| if items.is_empty() { Value::Null } else { Value::from(items) };
+        let claims = self.claims.iter().map(|(name, value)| (name.as_str(), value.to_yaml()));
+        fields_to_yaml([
+            ("issuer", self.issuer.to_yaml()),
+            ("ca_file", self.ca_file.to_yaml()),
+            ("audience", self.audience.to_yaml()),
+            ("claims", fields_to_yaml(claims)),
             ("subject", self.subject.as_str().into()),
-            ("scope", texts(scope.clone())),
-            ("view", flag(*view)),
-            ("deploy", texts(deploy.iter().map(ToString::to_string).collect())),
-            ("policy", flag(*policy)),
-            ("ttl", self.ttl.show()),
+            ("scope", list_or_null(scope.clone())),
+            ("view", flag_or_null(*view)),
+            ("deploy", list_or_null(deploy.iter().map(ToString::to_string).collect())),
+            ("policy", flag_or_null(*policy)),
+            ("ttl", self.ttl.to_yaml()),
         ])
     }
 }
@@ -99,22 +100,23 @@ impl Setting for Vec<ExchangeRule> {
 
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         let rules: Self = list(value, MAX_RULES)?;
-        // An issuer has one set of keys, so one CA must vouch for them.
+        // An issuer has one set of keys, so one CA must vouch for those keys.
         for (index, rule) in rules.iter().enumerate() {
             let differs = |other: &ExchangeRule| other.issuer == rule.issuer && other.ca_file != rule.ca_file;
             if let Some(first) = rules[..index].iter().position(differs) {
-                let why = format!("all rules for the issuer {} need the same ca_file", rule.issuer);
-                return Err(InvalidValue::clash(value, first, index, why));
+                let reason = format!("all rules for the issuer {} need the same ca_file", rule.issuer);
+                return Err(InvalidValue::clash(value, first, index, reason));
             }
         }
         Ok(rules)
     }
 
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
+/// Reads the field `name`, which may be absent or null.
 fn optional<T: Setting>(fields: &Mapping, name: &str) -> Result<Option<T>, InvalidValue> {
     fields.get(name).map_or(Ok(None), Option::read)
 }
@@ -125,14 +127,14 @@ fn read_issuer(value: &Value) -> Result<String, InvalidValue> {
     let location = url.strip_prefix("https://").unwrap_or_default();
     let is_allowed = |letter: char| letter.is_ascii_graphic() && !"?#@\\".contains(letter);
     if location.is_empty() || location.starts_with('/') || !location.chars().all(is_allowed) {
-        let why = "write the ID token's iss claim: an https:// URL without a user, query or fragment";
-        return Err(InvalidValue::because(value, why));
+        let reason = "write the ID token's iss claim: an https:// URL without a user, query or fragment";
+        return Err(InvalidValue::because(value, reason));
     }
     Ok(url.to_owned())
 }
 
 /// Reads the value that a claim must have.
-fn read_exact(value: &Value) -> Result<String, InvalidValue> {
+fn read_claim_value(value: &Value) -> Result<String, InvalidValue> {
     if value.is_sequence() || value.is_mapping() {
         return Err(InvalidValue::because(value, "write a single value; add a rule for each value"));
     }
@@ -159,13 +161,13 @@ fn read_claims(value: &Value) -> Result<BTreeMap<String, String>, InvalidValue> 
     }
     let mut claims = BTreeMap::new();
     for (name, expected) in mapping {
-        claims.insert(text(name)?.to_owned(), read_exact(expected)?);
+        claims.insert(text(name)?.to_owned(), read_claim_value(expected)?);
     }
     Ok(claims)
 }
 
 fn read_subject(value: &Value) -> Result<Subject, InvalidValue> {
-    let subject: Subject = text(value)?.parse().map_err(|why| InvalidValue::because(value, why))?;
+    let subject: Subject = text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))?;
     if subject.is_reserved() {
         return Err(InvalidValue::because(
             value,
@@ -198,7 +200,7 @@ fn read_permissions(fields: &Mapping) -> Result<Permissions, InvalidValue> {
     for item in items(fields, "deploy")? {
         permissions
             .deploy
-            .push(parse_deployable(text(item)?).map_err(|why| InvalidValue::because(item, why))?);
+            .push(parse_deployable(text(item)?).map_err(|reason| InvalidValue::because(item, reason))?);
     }
     Ok(permissions)
 }
@@ -221,7 +223,7 @@ fn scope_of(permissions: &Permissions) -> Result<Scope, String> {
     if globs.is_empty() {
         return Err("the rule allows nothing; add deploy, policy, view or scope".to_owned());
     }
-    let scope = Scope::parse(&globs).map_err(|why| format!("scope: {why}"))?;
+    let scope = Scope::parse(&globs).map_err(|reason| format!("scope: {reason}"))?;
     // A job could issue tokens under other subjects, which the audit log would not tie to its run.
     if scope.matches(ISSUE_TOKEN) {
         return Err(format!("scope must not include {ISSUE_TOKEN}"));
@@ -260,10 +262,10 @@ mod tests {
     }
 
     #[test]
-    fn shown_rules_read_back_unchanged() {
+    fn serialized_rules_read_back_unchanged() {
         use crate::setting::Setting as _;
         let rules = read(&[&format!("{RULE}, policy: true, ca_file: ca.pem")]).unwrap().token_exchange;
-        assert_eq!(Vec::read(&rules.show()).ok(), Some(rules));
+        assert_eq!(Vec::read(&rules.to_yaml()).ok(), Some(rules));
     }
 
     #[test]

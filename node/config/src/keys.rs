@@ -426,13 +426,15 @@ settings! {
     log_format: LogFormat = "pretty", at start;
 }
 
+/// The default of `node_id`: the host's name in lower case.
 fn host_node_id(_: &Parsed, host_name: &str) -> Derived<NodeId> {
     let name = host_name.to_lowercase();
-    name.parse().map(Some).map_err(|why| {
-        format!("not set, and the host's name {name:?} cannot stand in for it ({why}); set node_id")
+    name.parse().map(Some).map_err(|reason| {
+        format!("not set, and the host's name {name:?} cannot stand in for it ({reason}); set node_id")
     })
 }
 
+/// The default of `gossip_interval_current`: 10s, moved between the two bounds. `clamp` would panic if they are reversed.
 fn interval_within_bounds(parsed: &Parsed, _: &str) -> Derived<Duration> {
     let (Some(min), Some(max)) = (parsed.gossip_interval_min, parsed.gossip_interval_max) else {
         return Ok(None);
@@ -448,11 +450,11 @@ fn ca_key_beside(parsed: &Parsed, _: &str) -> Derived<PathBuf> {
     Ok(beside_certificate(parsed, "ca_key.pem"))
 }
 
-/// The default path of the CA's file `name`: beside the node's certificate, unless the CA is in `certs` there.
+/// The default path of the CA's file `name`: beside the node's certificate, unless the CA is in the subdirectory `certs`.
 fn beside_certificate(parsed: &Parsed, name: &str) -> Option<PathBuf> {
     let certificate = parsed.ssl_cert_file.as_deref()?;
     let directory = certificate.parent().unwrap_or(Path::new(""));
-    // `p2pctl certs generate` puts the CA there. A coordinator that overlooked it would begin a second cluster.
+    // `p2pctl certs generate` puts the CA there. A coordinator that overlooked that CA would found a second cluster.
     let generated = directory.join("certs");
     let generated_ca = generated.join("ca_cert.pem");
     let ca_beside = directory.join("ca_cert.pem");

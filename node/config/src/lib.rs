@@ -9,11 +9,11 @@
 //! | [`file`](mod@file) | the source of a configuration, which can be read repeatedly |
 //! | `sources` | file, environment and `--set`, read as YAML values with their origins |
 //! | `drop_in` | the files of `node.d/`, which add services, listeners and rules of `token_exchange` |
-//! | `writers` | who can write a drop-in, which decides whether its rules of `token_exchange` count |
+//! | `writers` | who can write a drop-in, which decides whether its rules of `token_exchange` are trusted |
 //! | `lines` | the lines of items and fields, for errors |
 //! | `setting` | conversion of YAML values to typed settings |
 //! | `check` | rules that span several keys |
-//! | `callers` | warnings of callers that the cluster's policy makes look mistaken |
+//! | `callers` | warnings about callers that look mistyped, given the cluster's policy |
 //! | [`raw`] | the untyped contents of a file, for tools that edit it |
 //! | [`running`] | the configuration of a running node: access to it, and reloads |
 //! | [`advertise`] | the address to advertise if none is configured |
@@ -94,9 +94,9 @@ pub(crate) const ENV_PREFIX: &str = "P2PNODE_";
 /// The description of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// Its name in the file.
+    /// The key's name in the file.
     pub name: &'static str,
-    /// Its default as YAML; empty if the default is determined at start, as `doc` explains.
+    /// The key's default as YAML; empty if the default is determined at start, as `doc` explains.
     pub default: &'static str,
     /// A description of valid values, to follow the word "expected".
     pub expected: &'static str,
@@ -107,7 +107,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Whether its value is a duration.
+    /// Whether the key's value is a duration.
     pub fn is_duration(&self) -> bool {
         self.expected == <std::time::Duration as crate::setting::Setting>::EXPECTED
     }
@@ -125,7 +125,7 @@ pub enum TakesEffect {
 /// The kind of source that a key's value comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GivenBy {
-    /// None: the key has its default.
+    /// No source: the key has its default.
     #[default]
     Default,
     /// The configuration file.
@@ -137,7 +137,7 @@ pub enum GivenBy {
 }
 
 impl GivenBy {
-    /// Its name in output.
+    /// The source's name in output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Default => "default",
@@ -210,21 +210,23 @@ impl Config {
 
     fn from_sources(mut sources: Sources, host_name: &str) -> Result<Self, ConfigErrors> {
         let mut errors = std::mem::take(&mut sources.errors);
-        if sources.file_is_readable {
-            if sources.additions(drop_in::RULES).next().is_some() {
-                // The second reading, below, reports the errors.
-                let state_directory = Parsed::read(&mut Reader::new(&sources, host_name)).state_directory;
-                sources.ignore_exposed_rules(&writers::trusted_users(state_directory.as_deref()));
-            }
-            let mut reader = Reader::new(&sources, host_name);
-            let parsed = Parsed::read(&mut reader);
-            errors.append(&mut reader.errors);
-            errors.append(&mut check::across_keys(&parsed, &sources));
-            if errors.is_empty()
-                && let Some(config) = parsed.complete(&sources)
-            {
-                return Ok(config);
-            }
+        if !sources.file_is_readable {
+            return Err(ConfigErrors::new(errors));
+        }
+        if sources.additions(drop_in::EXCHANGE_KEY).next().is_some() {
+            // The owner of the state directory is trusted, so that key is needed first. The errors of this early reading are
+            // dropped, because the second reading, below, reports them.
+            let state_directory = Parsed::read(&mut Reader::new(&sources, host_name)).state_directory;
+            sources.ignore_exposed_rules(&writers::trusted_users(state_directory.as_deref()));
+        }
+        let mut reader = Reader::new(&sources, host_name);
+        let parsed = Parsed::read(&mut reader);
+        errors.append(&mut reader.errors);
+        errors.append(&mut check::across_keys(&parsed, &sources));
+        if errors.is_empty()
+            && let Some(config) = parsed.complete(&sources)
+        {
+            return Ok(config);
         }
         Err(ConfigErrors::new(errors))
     }

@@ -8,9 +8,9 @@
 //! ```
 
 use super::{
-    access::{Allow, show_scope},
+    access::{Allow, scope_to_yaml},
     service::known_fields,
-    setting::{InvalidValue, Setting, list, show_fields, show_list, text},
+    setting::{InvalidValue, Setting, fields_to_yaml, list, list_to_yaml, text},
 };
 use p2p_types::{Scope, scope::InvalidScope};
 use serde_yaml::Value;
@@ -53,15 +53,18 @@ impl Setting for LimitRule {
     const EXPECTED: &'static str = "a mapping such as {methods: [shop.*], requests: 600, burst: 50}";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         let mapping = known_fields(value, "a rule", &FIELDS)?;
-        let needed = |name: &str| {
+        let required = |name: &str| {
             mapping.get(name).ok_or_else(|| InvalidValue::because(value, format!("{name} is missing")))
         };
         let methods = match mapping.get("methods") {
             None => None,
             Some(globs) => {
-                let texts = globs.as_sequence().ok_or_else(|| InvalidValue::kind(globs))?;
+                let texts = globs.as_sequence().ok_or_else(|| InvalidValue::wrong_type(globs))?;
                 let texts: Vec<&str> = texts.iter().map(text).collect::<Result<_, _>>()?;
-                Some(Scope::parse(&texts).map_err(|why: InvalidScope| InvalidValue::because(globs, why))?)
+                Some(
+                    Scope::parse(&texts)
+                        .map_err(|reason: InvalidScope| InvalidValue::because(globs, reason))?,
+                )
             }
         };
         let clients = match mapping.get("clients") {
@@ -72,7 +75,7 @@ impl Setting for LimitRule {
             None => false,
             Some(shared) => bool::read(shared)?,
         };
-        let requests = needed("requests")?;
+        let requests = required("requests")?;
         let requests = u32::read(requests)
             .map_err(|_| InvalidValue::because(requests, format!("requests is {}", u32::EXPECTED)))?;
         let burst = match mapping.get("burst") {
@@ -85,18 +88,18 @@ impl Setting for LimitRule {
             return Err(InvalidValue::because(value, "a shared limit of 0 would limit nothing"));
         }
         if clients.contains(&Allow::Node) {
-            let why = "nodes are never limited: what they forward was charged where it entered";
-            return Err(InvalidValue::because(value, why));
+            let reason = "nodes are never limited: what they forward was charged where it entered";
+            return Err(InvalidValue::because(value, reason));
         }
         Ok(Self { methods, clients, requests, burst, shared })
     }
-    fn show(&self) -> Value {
-        show_fields([
-            ("methods", self.methods.as_ref().map_or(Value::Null, show_scope)),
-            ("clients", show_list(&self.clients)),
-            ("requests", self.requests.show()),
-            ("burst", self.burst.show()),
-            ("shared", self.shared.show()),
+    fn to_yaml(&self) -> Value {
+        fields_to_yaml([
+            ("methods", self.methods.as_ref().map_or(Value::Null, scope_to_yaml)),
+            ("clients", list_to_yaml(&self.clients)),
+            ("requests", self.requests.to_yaml()),
+            ("burst", self.burst.to_yaml()),
+            ("shared", self.shared.to_yaml()),
         ])
     }
 }
@@ -116,8 +119,8 @@ impl Setting for LimitRules {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_LIMIT_RULES).map(Self)
     }
-    fn show(&self) -> Value {
-        show_list(&self.0)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(&self.0)
     }
 }
 
@@ -140,7 +143,7 @@ pub enum InvalidNetwork {
 }
 
 impl Network {
-    /// Whether `address` belongs to it. An IPv4-mapped IPv6 address counts as the IPv4 address.
+    /// Whether `address` belongs to this network. An IPv4-mapped IPv6 address is treated as the IPv4 address.
     pub fn contains(&self, address: IpAddr) -> bool {
         let common_bits = match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
@@ -167,7 +170,8 @@ impl FromStr for Network {
         if prefix > bits {
             return Err(InvalidNetwork::Prefix);
         }
-        // Dual-stack servers log 10.0.0.5 as ::ffff:10.0.0.5. Its prefix may count the bits of either form.
+        // Dual-stack servers log 10.0.0.5 as ::ffff:10.0.0.5. The prefix of such an address may refer to the 128 bits of the
+        // mapped form, whose first 96 bits are fixed, or to the 32 bits of the IPv4 form.
         let canonical = address.to_canonical();
         match prefix {
             96.. if canonical.is_ipv4() => Ok(Self { address: canonical, prefix: prefix - 96 }),
@@ -186,9 +190,9 @@ impl fmt::Display for Network {
 impl Setting for Network {
     const EXPECTED: &'static str = "an address or network such as 10.0.0.5 or 10.0.0.0/8";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
-        text(value)?.parse().map_err(|why| InvalidValue::because(value, why))
+        text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.to_string())
     }
 }
@@ -198,8 +202,8 @@ impl Setting for Vec<Network> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_PROXIES)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
@@ -224,8 +228,8 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_is_none_says_what_is_wrong() {
-        for (rule, why) in [
+    fn an_invalid_rule_names_its_error() {
+        for (rule, reason) in [
             ("{methods: [shop.*]}", "requests is missing"),
             ("{methods: [shop.*], requests: 5}", "burst is missing"),
             ("{methods: [shop.*], requests: 5, burst: 0}", "from 1 to"),
@@ -235,7 +239,7 @@ mod tests {
             ("{clients: [node], requests: 5, burst: 1}", "nodes are never limited"),
         ] {
             let error = read(rule).expect_err(rule);
-            assert!(error.contains(why), "{rule}: {error}");
+            assert!(error.contains(reason), "{rule}: {error}");
         }
     }
 
@@ -253,8 +257,9 @@ mod tests {
         );
         assert!(contains("::ffff:10.0.0.0/8", "10.255.0.1") && !contains("::ffff:10.0.0.0/8", "::1"));
         assert!(contains("0.0.0.0/0", "1.2.3.4") && !contains("0.0.0.0/0", "::1"));
-        for (bad, why) in [("10.0.0/8", InvalidNetwork::Address), ("10.0.0.0/33", InvalidNetwork::Prefix)] {
-            assert_eq!(bad.parse::<Network>(), Err(why));
+        for (bad, reason) in [("10.0.0/8", InvalidNetwork::Address), ("10.0.0.0/33", InvalidNetwork::Prefix)]
+        {
+            assert_eq!(bad.parse::<Network>(), Err(reason));
         }
     }
 }

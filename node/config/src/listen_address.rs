@@ -10,7 +10,7 @@ use std::{
 pub struct ListenAddress {
     /// The address by which the listener is known. For `localhost`, that is 127.0.0.1.
     pub socket: SocketAddr,
-    /// Whether it is `localhost`, which clients may resolve to ::1 as well.
+    /// Whether the address was written as `localhost`, which clients may resolve to ::1 as well.
     pub is_localhost: bool,
 }
 
@@ -26,7 +26,7 @@ impl ListenAddress {
         Some(Self { socket, is_localhost: true })
     }
 
-    /// The second address of `localhost`. It is an extra: a host may lack IPv6.
+    /// The second address of `localhost`. That address is optional, because a host may lack IPv6.
     pub fn second_socket(self) -> Option<SocketAddr> {
         if !self.is_localhost {
             return None;
@@ -34,7 +34,7 @@ impl ListenAddress {
         Some(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), self.socket.port()))
     }
 
-    /// All addresses at which it may have a socket.
+    /// All addresses at which the listener may have a socket.
     pub fn sockets(self) -> impl Iterator<Item = SocketAddr> {
         std::iter::once(self.socket).chain(self.second_socket())
     }
@@ -52,14 +52,14 @@ mod tests {
 
     #[test]
     fn only_localhost_and_a_bare_port_have_two_sockets() {
-        for (text, shown, sockets) in [
+        for (text, displayed, sockets) in [
             ("80", "localhost:80", "127.0.0.1:80 [::1]:80"),
             ("LocalHost:80", "localhost:80", "127.0.0.1:80 [::1]:80"),
             ("127.0.0.1:80", "127.0.0.1:80", "127.0.0.1:80"),
             ("[::1]:80", "[::1]:80", "[::1]:80"),
         ] {
             let address = ListenAddress::parse(text).unwrap();
-            assert_eq!(address.to_string(), shown);
+            assert_eq!(address.to_string(), displayed);
             assert_eq!(Vec::from_iter(address.sockets().map(|socket| socket.to_string())).join(" "), sockets);
         }
     }

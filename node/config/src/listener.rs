@@ -3,8 +3,8 @@
 use super::{
     ListenAddress, SeedHost, UpstreamAddress,
     origin::WebOrigin,
-    service::{known_fields, parsed, show_protocol},
-    setting::{InvalidValue, Setting, list, show_fields, show_list},
+    service::{known_fields, parsed, protocol_to_yaml},
+    setting::{InvalidValue, Setting, fields_to_yaml, list, list_to_yaml},
 };
 use p2p_policy::{PolicyListener, listener_target};
 use p2p_types::{NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace};
@@ -22,28 +22,29 @@ const MAX_HOST_LEN: usize = 253;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listener {
-    /// Its address.
+    /// The address that the listener binds.
     pub listen: SocketAddr,
     /// See [`ListenAddress::is_localhost`].
     pub is_localhost: bool,
-    /// The name by which clients reach it. Only the policy gives names.
+    /// The name by which clients reach the listener. Only the policy gives names.
     pub name: Option<HostName>,
-    /// The namespace of the services that it reaches.
+    /// The namespace of the services that the listener reaches.
     pub namespace: Option<Namespace>,
-    /// The only service that it reaches; without one, it speaks gRPC, Connect and gRPC-Web, and reaches HTTP services by name.
+    /// The only service that the listener reaches. Without a service, the listener speaks gRPC, Connect and gRPC-Web, and reaches
+    /// HTTP services by name.
     pub service: Option<ServiceName>,
-    /// What `service` speaks: TCP or HTTP. Without one, gRPC.
+    /// What `service` speaks: TCP or HTTP. Without a service, gRPC.
     pub protocol: Protocol,
-    /// Further names that it accepts in `Host`: in lower case, without a port, IPv6 addresses in brackets.
+    /// Further names that the listener accepts in `Host`: in lower case, without a port, IPv6 addresses in brackets.
     pub hosts: Vec<String>,
     /// The origins of other web pages whose requests to HTTP services have the rights of their connection.
     pub allowed_origins: Vec<WebOrigin>,
-    /// The workload that all its callers are; without one, their Unix user or their bridge decides.
+    /// The workload of all callers of the listener. If it is unset, a caller's Unix user or bridge decides.
     pub workload: Option<NodeId>,
 }
 
 impl Listener {
-    /// Its address, as it was declared.
+    /// The listener's address, as it was declared.
     pub fn address(&self) -> ListenAddress {
         ListenAddress { socket: self.listen, is_localhost: self.is_localhost }
     }
@@ -53,7 +54,7 @@ impl Listener {
         let UpstreamAddress::Tcp(url) = upstream else { return false };
         let own = self.listen.ip().to_canonical();
         // Whether any other address belongs to this host is checked at each dial.
-        let is_host = match &url.address.host {
+        let is_same_host = match &url.address.host {
             SeedHost::Ip(ip) if own.is_unspecified() => {
                 let ip = ip.to_canonical();
                 (ip.is_loopback() || ip.is_unspecified())
@@ -65,10 +66,10 @@ impl Listener {
                 url.is_loopback() && (may_be_localhost || own.is_unspecified())
             }
         };
-        is_host && url.address.port == self.listen.port()
+        is_same_host && url.address.port == self.listen.port()
     }
 
-    /// Whether it takes the connections to `address`, an address of this host.
+    /// Whether the listener takes the connections to `address`, an address of this host.
     pub fn covers(&self, address: SocketAddr) -> bool {
         Self::address_covers(self.listen, address)
     }
@@ -77,11 +78,11 @@ impl Listener {
     pub fn address_covers(listen: SocketAddr, address: SocketAddr) -> bool {
         let own = listen.ip().to_canonical();
         let ip = address.ip().to_canonical();
-        let is_within = own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4());
-        (own == ip || is_within) && listen.port() == address.port()
+        let is_within_wildcard = own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4());
+        (own == ip || is_within_wildcard) && listen.port() == address.port()
     }
 
-    /// Whether it and a socket at `address` cannot both listen.
+    /// Whether this listener and a socket at `address` cannot both listen.
     pub fn overlaps(&self, address: SocketAddr) -> bool {
         self.covers(address) || Self::address_covers(address, self.listen)
     }
@@ -105,23 +106,23 @@ impl Listener {
         }
     }
 
-    /// The full name of its service; without one, the pattern of all in its namespace.
+    /// The full name of the listener's service. Without a service, the pattern of all services in the listener's namespace.
     pub fn target(&self) -> String {
         listener_target(self.namespace.as_ref(), self.service.as_ref())
     }
 
-    /// Whether a request for `host` means its own name.
+    /// Whether a request for `host` addresses the listener by its name.
     pub fn is_named(&self, host: &str) -> bool {
         self.name.as_ref().is_some_and(|name| name.matches(host))
     }
 
-    /// Whether it tells containers apart by their bridges.
+    /// Whether the listener identifies containers by their bridges.
     pub fn admits_bridges(&self) -> bool {
         self.workload.is_none() && !self.listen.ip().to_canonical().is_loopback()
     }
 
     /// The first rule across fields that the listener breaks.
-    pub(super) fn contradiction(&self) -> Option<&'static str> {
+    pub(super) fn validation_error(&self) -> Option<&'static str> {
         let ip = self.listen.ip().to_canonical();
         if self.listen.port() == 0 {
             return Some("listen needs a port");
@@ -157,7 +158,7 @@ impl Listener {
     }
 }
 
-fn hosts(value: &Value) -> Result<Vec<String>, InvalidValue> {
+fn read_hosts(value: &Value) -> Result<Vec<String>, InvalidValue> {
     if value.is_null() {
         return Ok(Vec::new());
     }
@@ -165,14 +166,14 @@ fn hosts(value: &Value) -> Result<Vec<String>, InvalidValue> {
         return Err(InvalidValue::because(value, "hosts is a list, such as [shop.example]"));
     }
     let names: Vec<String> = list(value, MAX_HOSTS)?;
-    names
-        .iter()
-        .enumerate()
-        .map(|(index, name)| host(name).ok_or_else(|| InvalidValue::because(&value[index], HOST_FORM)))
-        .collect()
+    let mut normalized = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        normalized.push(normalize_host(name).ok_or_else(|| InvalidValue::because(&value[index], HOST_FORM))?);
+    }
+    Ok(normalized)
 }
 
-fn origins(value: &Value) -> Result<Vec<WebOrigin>, InvalidValue> {
+fn read_origins(value: &Value) -> Result<Vec<WebOrigin>, InvalidValue> {
     if value.is_null() {
         return Ok(Vec::new());
     }
@@ -185,8 +186,8 @@ fn origins(value: &Value) -> Result<Vec<WebOrigin>, InvalidValue> {
     Setting::read(value)
 }
 
-/// An entry of `hosts` in the form that [`Listener::hosts`] keeps; `None` if it is neither a name nor an IP address.
-pub(super) fn host(text: &str) -> Option<String> {
+/// An entry of `hosts` in the form that [`Listener::hosts`] stores; `None` if it is neither a name nor an IP address.
+pub(super) fn normalize_host(text: &str) -> Option<String> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<Ipv6Addr>() {
         return Some(format!("[{ip}]"));
@@ -216,7 +217,7 @@ impl Setting for Listener {
             ));
         };
         let service = parsed::<String>(mapping.get("service"))?.map(|name| name.parse()).transpose();
-        let implied = if mapping.contains_key("service") { Protocol::Tcp } else { Protocol::Grpc };
+        let default_protocol = if mapping.contains_key("service") { Protocol::Tcp } else { Protocol::Grpc };
         let listener = Self {
             listen: address.socket,
             is_localhost: address.is_localhost,
@@ -225,28 +226,28 @@ impl Setting for Listener {
             service: service.map_err(|_| {
                 InvalidValue::because(&value["service"], "service is one name, such as db.orders")
             })?,
-            protocol: parsed(mapping.get("protocol"))?.unwrap_or(implied),
-            hosts: hosts(&value["hosts"])?,
-            allowed_origins: origins(&value["allowed_origins"])?,
+            protocol: parsed(mapping.get("protocol"))?.unwrap_or(default_protocol),
+            hosts: read_hosts(&value["hosts"])?,
+            allowed_origins: read_origins(&value["allowed_origins"])?,
             workload: parsed(mapping.get("workload"))?,
         };
-        if let Some(why) = listener.contradiction() {
-            return Err(InvalidValue::because(value, why));
+        if let Some(reason) = listener.validation_error() {
+            return Err(InvalidValue::because(value, reason));
         }
         Ok(listener)
     }
-    fn show(&self) -> Value {
-        show_fields([
+    fn to_yaml(&self) -> Value {
+        fields_to_yaml([
             ("listen", self.address().to_string().into()),
-            ("namespace", self.namespace.as_ref().map(ToString::to_string).show()),
-            ("service", self.service.as_ref().map(ToString::to_string).show()),
-            ("protocol", show_protocol(self.protocol)),
-            ("hosts", if self.hosts.is_empty() { Value::Null } else { show_list(&self.hosts) }),
+            ("namespace", self.namespace.as_ref().map(ToString::to_string).to_yaml()),
+            ("service", self.service.as_ref().map(ToString::to_string).to_yaml()),
+            ("protocol", protocol_to_yaml(self.protocol)),
+            ("hosts", if self.hosts.is_empty() { Value::Null } else { list_to_yaml(&self.hosts) }),
             (
                 "allowed_origins",
-                if self.allowed_origins.is_empty() { Value::Null } else { self.allowed_origins.show() },
+                if self.allowed_origins.is_empty() { Value::Null } else { self.allowed_origins.to_yaml() },
             ),
-            ("workload", self.workload.show()),
+            ("workload", self.workload.to_yaml()),
         ])
     }
 }
@@ -254,20 +255,20 @@ impl Setting for Listener {
 impl Setting for Vec<Listener> {
     const EXPECTED: &'static str = "a list such as [{listen: \"127.0.0.1:15432\", service: db.orders}]";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
-        let all: Self = list(value, MAX_LISTENERS)?;
-        for (index, Listener { listen, .. }) in all.iter().enumerate() {
-            if let Some(first) = all[..index].iter().position(|other| other.overlaps(*listen)) {
-                let why = match all[first].listen {
+        let listeners: Self = list(value, MAX_LISTENERS)?;
+        for (index, Listener { listen, .. }) in listeners.iter().enumerate() {
+            if let Some(first) = listeners[..index].iter().position(|other| other.overlaps(*listen)) {
+                let reason = match listeners[first].listen {
                     other if other == *listen => format!("{listen} is listed twice"),
                     other => format!("{listen} overlaps the listener at {other}"),
                 };
-                return Err(InvalidValue::clash(value, first, index, why));
+                return Err(InvalidValue::clash(value, first, index, reason));
             }
         }
-        Ok(all)
+        Ok(listeners)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
@@ -280,11 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_cause() {
+    fn errors_name_their_cause() {
         let fine = "listeners: [{listen: '[::1]:1', namespace: staging, service: db.a}, {listen: '172.17.0.1:1', workload: shop}, \
             {listen: '10.0.0.1:1'}, {listen: '0.0.0.0:2'}, {listen: '[::1]:2'}]";
         assert_eq!(read(fine).unwrap().listeners.len(), 5);
-        for (entry, why) in [
+        for (entry, reason) in [
             ("{listen: '224.0.0.1:1'}", "an address of this host"),
             ("{listen: '0.0.0.0:1'}, {listen: 1}", "overlaps"),
             ("{listen: '[::ffff:127.0.0.1]:1'}, {listen: 1}", "overlaps"),
@@ -310,20 +311,20 @@ mod tests {
             ("{listen: '127.0.0.1:1'}]\nservices: [{name: a, upstream: 'tcp://localhost:1'}", "own listener"),
         ] {
             let error = read(&format!("listeners: [{entry}]")).unwrap_err();
-            assert!(error.contains(why), "{entry}: {error}");
+            assert!(error.contains(reason), "{entry}: {error}");
         }
     }
 
     #[test]
     fn a_protocol_that_does_not_fit_the_other_keys_is_refused() {
-        for (fields, why) in [
+        for (fields, reason) in [
             ("service: p2p.v1.X", "the node's own"),
             ("protocol: http", "this protocol needs a service"),
             ("service: a, protocol: grpc", "protocol is tcp or http"),
             ("service: a, hosts: [a.example], allowed_origins: ['*']", "hosts is for HTTP"),
         ] {
             let error = read(&format!("listeners: [{{listen: 1, {fields}}}]")).unwrap_err();
-            assert!(error.contains(why), "{fields}: {error}");
+            assert!(error.contains(reason), "{fields}: {error}");
         }
     }
 }

@@ -113,8 +113,8 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
             return Err(InvalidLabels::TooMany(labels.len()));
         }
         for (name, value) in &labels {
-            let in_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
-            if !(1..=MAX_LABEL_NAME_LEN).contains(&name.len()) || !name.chars().all(in_name) {
+            let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
+            if !(1..=MAX_LABEL_NAME_LEN).contains(&name.len()) || !name.chars().all(is_name_char) {
                 return Err(InvalidLabels::Name(name.clone()));
             }
             if value.len() > MAX_LABEL_VALUE_LEN || value.contains(char::is_control) {

@@ -1,6 +1,6 @@
 //! The origins of web pages (RFC 6454), for `cors_allowed_origins` and a listener's `allowed_origins`.
 
-use super::setting::{InvalidValue, Setting, list, show_list, text};
+use super::setting::{InvalidValue, Setting, list, list_to_yaml, text};
 use serde_yaml::Value;
 
 pub(crate) const MAX_ORIGINS: usize = 64;
@@ -12,7 +12,7 @@ pub(crate) const FORM: &str =
 pub struct WebOrigin(String);
 
 impl WebOrigin {
-    /// Whether it stands for the value of an `Origin` header.
+    /// Whether this entry matches `origin`, the value of an `Origin` header.
     pub fn covers(&self, origin: &[u8]) -> bool {
         self.0 == "*" || self.0.as_bytes() == origin
     }
@@ -32,8 +32,10 @@ impl WebOrigin {
         let is_plain = |part: &str| {
             !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "-._:[]".contains(c))
         };
-        (is_plain(scheme) && is_plain(host))
-            .then(|| Self(format!("{scheme}://{}", without_default_port.unwrap_or(host))))
+        if !is_plain(scheme) || !is_plain(host) {
+            return None;
+        }
+        Some(Self(format!("{scheme}://{}", without_default_port.unwrap_or(host))))
     }
 }
 
@@ -48,7 +50,7 @@ impl Setting for WebOrigin {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         Self::parse(text(value)?).ok_or_else(|| InvalidValue::because(value, FORM))
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.0.as_str())
     }
 }
@@ -58,8 +60,8 @@ impl Setting for Vec<WebOrigin> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_ORIGINS)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::{
     error::{ConfigError, ConfigErrors, Origin, Problem},
-    sources::{Entries, MAX_TEXT_LEN, argument, deserialize, parse},
+    lines::LineMessage,
+    sources::{LineProblem, MAX_TEXT_LEN, TopLevel, deserialize, parse, parse_argument},
 };
 use serde::de::DeserializeOwned;
 use serde_yaml::Value;
@@ -15,12 +16,12 @@ pub use super::setting::expand_home;
 ///
 /// The text is too large, not YAML, or not a mapping.
 pub fn entries(text: &str, origin_name: &str) -> Result<Vec<(String, Value)>, ConfigErrors> {
-    match within_limit(text).and_then(|()| parse::<Entries>(text)) {
-        Ok(Entries::Mapping(entries)) => {
+    match check_size(text).and_then(|()| parse::<TopLevel>(text)) {
+        Ok(TopLevel::Mapping(entries)) => {
             Ok(entries.into_iter().map(|(key, value)| (key.value, value)).collect())
         }
-        Ok(Entries::Other) => Err(errors(origin_name, 0, Problem::NotAMapping)),
-        Err((line, problem)) => Err(errors(origin_name, line, problem)),
+        Ok(TopLevel::Other) => Err(single_error(origin_name, 0, Problem::NotAMapping)),
+        Err(LineProblem { line, problem }) => Err(single_error(origin_name, line, problem)),
     }
 }
 
@@ -47,12 +48,16 @@ pub fn value(text: &str, origin_name: &str) -> Result<Value, ConfigErrors> {
     if text.trim().is_empty() {
         return Ok(Value::Null);
     }
-    within_limit(text).and_then(|()| parse(text)).map_err(|(_, problem)| errors(origin_name, 0, problem))
+    check_size(text)
+        .and_then(|()| parse(text))
+        .map_err(|LineProblem { problem, .. }| single_error(origin_name, 0, problem))
 }
 
 /// [`value`] as `--set` reads it for `key`.
 pub fn value_for(key: &str, text: &str) -> Result<Value, ConfigErrors> {
-    within_limit(text).and_then(|()| argument(key, text)).map_err(|(_, problem)| errors(key, 0, problem))
+    check_size(text)
+        .and_then(|()| parse_argument(key, text))
+        .map_err(|LineProblem { problem, .. }| single_error(key, 0, problem))
 }
 
 /// Another YAML file, within the limits of a configuration on nesting and aliases.
@@ -63,17 +68,19 @@ pub fn value_for(key: &str, text: &str) -> Result<Value, ConfigErrors> {
 pub fn document<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     match deserialize(text) {
         Ok(document) => Ok(document),
-        Err((0, message)) => Err(message),
-        Err((line, message)) => Err(format!("line {line}: {message}")),
+        Err(LineMessage { line: 0, message }) => Err(message),
+        Err(LineMessage { line, message }) => Err(format!("line {line}: {message}")),
     }
 }
 
-fn within_limit(text: &str) -> Result<(), (u64, Problem)> {
-    let fits = text.len() as u64 <= MAX_TEXT_LEN;
-    if fits { Ok(()) } else { Err((0, Problem::TooLarge { limit: MAX_TEXT_LEN })) }
+fn check_size(text: &str) -> Result<(), LineProblem> {
+    if text.len() as u64 > MAX_TEXT_LEN {
+        return Err(LineProblem { line: 0, problem: Problem::TooLarge { limit: MAX_TEXT_LEN } });
+    }
+    Ok(())
 }
 
-fn errors(name: &str, line: u64, problem: Problem) -> ConfigErrors {
+fn single_error(name: &str, line: u64, problem: Problem) -> ConfigErrors {
     let origin = Origin::File { name: name.into(), line };
     ConfigErrors::new(vec![ConfigError { origin, key: None, problem }])
 }
@@ -83,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_that_stands_in_a_file_is_seen() {
+    fn every_entry_of_a_file_is_returned() {
         let read = entries("zone: &z a\nnonsense: *z\nport: yes\nport: 0x10\n", "f").expect("YAML");
         let read: Vec<_> = read.iter().map(|(key, value)| format!("{key}={value:?}")).collect();
         assert_eq!(

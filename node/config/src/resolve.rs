@@ -6,7 +6,7 @@ use std::{net::SocketAddr, time::Duration};
 /// Timeout of a lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The socket addresses of a seed; none if its name does not resolve at present.
+/// The socket addresses of a seed; empty if its name does not resolve at present.
 pub async fn resolve(seed: &SeedAddress) -> Vec<SocketAddr> {
     let name = match &seed.host {
         SeedHost::Ip(ip) => return vec![SocketAddr::new(*ip, seed.port)],

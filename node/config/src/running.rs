@@ -6,7 +6,7 @@ use super::{Config, Listener, declared::Declared};
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// What a node knows to be wrong with its host.
+/// The problems that a node has found on its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostProblems {
     /// Why `/etc/hosts` lacks the names of the node's listeners.
@@ -15,15 +15,15 @@ pub struct HostProblems {
     pub table: Option<String>,
 }
 
-/// Maximum number of queued requests; further ones are refused.
-const WAITING_MAX: usize = 4;
+/// Maximum number of queued requests; further requests are refused.
+const QUEUED_MAX: usize = 4;
 
 /// The changes that a reload made, or would make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReloadReport {
-    /// Keys whose new values are in force.
+    /// Keys whose new values have taken effect.
     pub applied: Vec<&'static str>,
-    /// Keys whose new values need a restart; until then the old ones stay in force.
+    /// Keys whose new values need a restart; until then the old values apply.
     pub needs_restart: Vec<&'static str>,
     /// Whether the certificate or the trusted roots have changed.
     pub certificates: bool,
@@ -55,21 +55,21 @@ pub struct ReloadSource {
 impl ReloadSource {
     /// The source for `file`, and the receiver of its requests.
     pub fn new(file: &Path) -> (Self, mpsc::Receiver<ReloadRequest>) {
-        let (requests, receiver) = mpsc::channel(WAITING_MAX);
+        let (requests, receiver) = mpsc::channel(QUEUED_MAX);
         // Remote callers do not know the working directory.
         let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
         (Self { file, requests }, receiver)
     }
 }
 
-/// Why a request was not answered.
+/// Why a request to reload got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReloaded {
     /// The node is embedded in a program that supplied its configuration.
     #[error("this node is embedded in a program that supplied its configuration; there is no file to reload")]
     NoFile,
     /// Too many requests are queued.
-    #[error("{WAITING_MAX} requests to reload the configuration are already waiting; try again")]
+    #[error("{QUEUED_MAX} requests to reload the configuration are already waiting; try again")]
     Busy,
     /// The node is shutting down.
     #[error("the node is shutting down")]
@@ -79,7 +79,7 @@ pub enum NotReloaded {
 /// The configuration of a running node.
 #[derive(Clone, Debug)]
 pub struct Running {
-    in_force: watch::Receiver<Config>,
+    current: watch::Receiver<Config>,
     source: Option<ReloadSource>,
     unavailable: Option<watch::Receiver<Vec<String>>>,
     declared: Option<watch::Receiver<Vec<Declared>>>,
@@ -89,10 +89,10 @@ pub struct Running {
 }
 
 impl Running {
-    /// The configuration in `in_force`, reloaded from `source` if there is one.
-    pub fn new(in_force: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
+    /// The configuration in `current`, reloaded from `source` if there is one.
+    pub fn new(current: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
         Self {
-            in_force,
+            current,
             source,
             unavailable: None,
             declared: None,
@@ -111,7 +111,7 @@ impl Running {
         self.unavailable.as_ref().map(|errors| errors.borrow().clone()).unwrap_or_default()
     }
 
-    /// Sets the source of [`Self::declared`], and of the `version` of the policy that they stem from.
+    /// Sets the source of [`Self::declared`], and of the `version` of the policy that the listeners stem from.
     pub fn with_declared(
         self,
         declared: watch::Receiver<Vec<Declared>>,
@@ -130,11 +130,11 @@ impl Running {
         self.host_problems.as_ref().map(|problems| problems.borrow().clone()).unwrap_or_default()
     }
 
-    /// Waits until [`Self::declared`] stems from `version` of the policy, or a later one.
+    /// Waits until [`Self::declared`] stems from `version` of the policy, or a later version.
     pub async fn await_declared(&self, version: u64) {
-        if let Some(mut followed) = self.declared_version.clone() {
+        if let Some(mut applied_version) = self.declared_version.clone() {
             // An error means that the node is stopping.
-            followed.wait_for(|followed| *followed >= version).await.ok();
+            applied_version.wait_for(|applied| *applied >= version).await.ok();
         }
     }
 
@@ -143,24 +143,23 @@ impl Running {
         self.declared.as_ref().map(|declared| declared.borrow().clone()).unwrap_or_default()
     }
 
-    /// The node's own listeners, and those of the policy that are open.
+    /// The node's own listeners, and the policy's listeners that are open.
     pub fn listeners(&self) -> Vec<Listener> {
-        let mut all = self.in_force.borrow().listeners.clone();
-        all.extend(
-            self.declared()
-                .into_iter()
-                .filter(|declared| declared.problem.is_none())
-                .map(|declared| declared.listener),
-        );
-        all
+        let mut listeners = self.current.borrow().listeners.clone();
+        for declared in self.declared() {
+            if declared.problem.is_none() {
+                listeners.push(declared.listener);
+            }
+        }
+        listeners
     }
 
-    /// The configuration in force: that of the start, with the changes made by reloads.
+    /// The current configuration: the configuration at the start, with the changes made by reloads.
     pub fn in_force(&self) -> Config {
-        self.in_force.borrow().clone()
+        self.current.borrow().clone()
     }
 
-    /// The file that it is read from; `None` if the node is embedded in a program.
+    /// The file that the configuration is read from; `None` if the node is embedded in a program.
     pub fn file(&self) -> Option<&Path> {
         self.source.as_ref().map(|source| source.file.as_path())
     }
@@ -169,7 +168,7 @@ impl Running {
     ///
     /// # Errors
     ///
-    /// The request was refused, or the node shuts down before it answers.
+    /// The request was refused, or the node shuts down before it responds.
     pub async fn reload(&self, dry_run: bool) -> Result<ReloadResult, NotReloaded> {
         let source = self.source.as_ref().ok_or(NotReloaded::NoFile)?;
         let (sender, response) = oneshot::channel();
@@ -195,13 +194,13 @@ mod tests {
     async fn requests_wait_for_those_before_them_and_not_without_bound() {
         let (source, mut requests) = ReloadSource::new(Path::new("node.yaml"));
         let running = running(Some(source));
-        let waiting: Vec<_> = (0..WAITING_MAX)
+        let waiting: Vec<_> = (0..QUEUED_MAX)
             .map(|_| {
                 let running = running.clone();
                 tokio::spawn(async move { running.reload(true).await })
             })
             .collect();
-        while requests.len() < WAITING_MAX {
+        while requests.len() < QUEUED_MAX {
             tokio::task::yield_now().await;
         }
         assert_eq!(running.reload(false).await, Err(NotReloaded::Busy));
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_without_a_file_says_so() {
+    async fn a_node_without_a_file_refuses_to_reload() {
         let running = running(None);
         assert_eq!((running.reload(false).await, running.file()), (Err(NotReloaded::NoFile), None));
     }

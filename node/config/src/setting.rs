@@ -19,8 +19,8 @@ use std::{
     time::Duration,
 };
 
-/// Maximum length of a value shown in an error, in characters.
-const MAX_SHOWN: usize = 60;
+/// Maximum length of a value that an error quotes, in characters.
+const MAX_QUOTED_CHARS: usize = 60;
 /// Maximum number of seed addresses.
 const MAX_SEEDS: usize = 64;
 /// Maximum number of advertised addresses.
@@ -28,30 +28,30 @@ const MAX_ADVERTISED: usize = 16;
 
 /// An invalid value.
 pub(super) struct InvalidValue {
-    /// The value, or the invalid part of it, as errors show it.
+    /// The value, or the invalid part of it, as errors quote it.
     pub(super) found: String,
-    /// Why it is invalid, if the expected type alone does not tell.
-    pub(super) why: Option<String>,
-    /// Identifies the invalid part within the value that was read.
+    /// Why the value is invalid, unless the expected type explains that.
+    pub(super) reason: Option<String>,
+    /// The address of the invalid part within the value that was read. [`path_to`] compares it, and nothing dereferences it.
     pub(super) part: *const Value,
-    /// The index of an earlier item that it clashes with.
-    pub(super) first: Option<usize>,
+    /// The index of an earlier item that the invalid item clashes with.
+    pub(super) clashes_with: Option<usize>,
 }
 
 impl InvalidValue {
     /// A `value` for which the expected type is explanation enough.
-    pub(super) fn kind(value: &Value) -> Self {
-        Self { found: in_short(value), why: None, part: value, first: None }
+    pub(super) fn wrong_type(value: &Value) -> Self {
+        Self { found: summarize(value), reason: None, part: value, clashes_with: None }
     }
 
-    /// A `value` that is invalid for the reason `why`.
-    pub(super) fn because(value: &Value, why: impl Display) -> Self {
-        Self { why: Some(redact::message(&why.to_string())), ..Self::kind(value) }
+    /// A `value` that is invalid for this `reason`.
+    pub(super) fn because(value: &Value, reason: impl Display) -> Self {
+        Self { reason: Some(redact::message(&reason.to_string())), ..Self::wrong_type(value) }
     }
 
     /// Item `second` of `list` repeats item `first`.
-    pub(super) fn clash(list: &Value, first: usize, second: usize, why: String) -> Self {
-        Self { first: Some(first), ..Self::because(&list[second], why) }
+    pub(super) fn clash(list: &Value, first: usize, second: usize, reason: String) -> Self {
+        Self { clashes_with: Some(first), ..Self::because(&list[second], reason) }
     }
 
     /// Adds the number of the item, and the key of its invalid field.
@@ -72,7 +72,7 @@ pub(super) trait Setting: Sized {
     fn read(value: &Value) -> Result<Self, InvalidValue>;
 
     /// The canonical YAML form: equal settings give the same value, however they were written.
-    fn show(&self) -> Value;
+    fn to_yaml(&self) -> Value;
 }
 
 /// Whole numbers, with or without quotes: templates often add them.
@@ -81,10 +81,12 @@ macro_rules! numeric {
         impl Setting for $type {
             const EXPECTED: &'static str = $expected;
             fn read(value: &Value) -> Result<Self, InvalidValue> {
-                let quoted = value.as_str().and_then(|text| text.parse().ok());
-                quoted.or_else(|| serde_yaml::from_value(value.clone()).ok()).ok_or_else(|| InvalidValue::kind(value))
+                if let Some(quoted) = value.as_str().and_then(|text| text.parse::<Self>().ok()) {
+                    return Ok(quoted);
+                }
+                serde_yaml::from_value(value.clone()).map_err(|_| InvalidValue::wrong_type(value))
             }
-            fn show(&self) -> Value {
+            fn to_yaml(&self) -> Value {
                 serde_yaml::to_value(self).expect("a number")
             }
         }
@@ -103,10 +105,10 @@ impl Setting for bool {
         match value.as_str().map(str::to_ascii_lowercase).as_deref() {
             Some("true" | "yes" | "on") => Ok(true),
             Some("false" | "no" | "off") => Ok(false),
-            Some(_) | None => value.as_bool().ok_or_else(|| InvalidValue::kind(value)),
+            Some(_) | None => value.as_bool().ok_or_else(|| InvalidValue::wrong_type(value)),
         }
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(*self)
     }
 }
@@ -117,9 +119,9 @@ macro_rules! textual {
         impl Setting for $type {
             const EXPECTED: &'static str = $expected;
             fn read(value: &Value) -> Result<Self, InvalidValue> {
-                <$type>::from_str(text(value)?).map_err(|why| InvalidValue::because(value, why))
+                <$type>::from_str(text(value)?).map_err(|reason| InvalidValue::because(value, reason))
             }
-            fn show(&self) -> Value {
+            fn to_yaml(&self) -> Value {
                 Value::from(self.to_string())
             }
         }
@@ -138,10 +140,10 @@ textual! {
 impl Setting for IpAddr {
     const EXPECTED: &'static str = "an IP address such as 0.0.0.0, 127.0.0.1 or ::";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
-        let address: Self = text(value)?.parse().map_err(|why| InvalidValue::because(value, why))?;
+        let address: Self = text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))?;
         Ok(address.to_canonical())
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.to_string())
     }
 }
@@ -151,7 +153,7 @@ impl Setting for String {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         text(value).map(str::to_owned)
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.as_str())
     }
 }
@@ -160,14 +162,14 @@ impl Setting for PathBuf {
     const EXPECTED: &'static str = "a path";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         match text(value)? {
-            "" => Err(InvalidValue::kind(value)),
+            "" => Err(InvalidValue::wrong_type(value)),
             path if path.contains('\0') => Err(InvalidValue::because(value, "a path has no NUL characters")),
             path => {
                 expand_home(Path::new(path)).ok_or_else(|| InvalidValue::because(value, "HOME is not set"))
             }
         }
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.to_string_lossy())
     }
 }
@@ -188,7 +190,7 @@ impl Setting for AuditTarget {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         if value == "stderr" { Ok(Self::Stderr) } else { PathBuf::read(value).map(Self::File) }
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(self.to_string())
     }
 }
@@ -200,15 +202,15 @@ impl Setting for Duration {
             Value::Number(number) => number.to_string(),
             Value::String(text) => text.clone(),
             Value::Null | Value::Bool(_) | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => {
-                return Err(InvalidValue::kind(value));
+                return Err(InvalidValue::wrong_type(value));
             }
         };
-        parse_duration(&text).map_err(|why| match why {
-            super::InvalidDuration::Form => InvalidValue::kind(value),
-            super::InvalidDuration::TooLong => InvalidValue::because(value, why),
+        parse_duration(&text).map_err(|reason| match reason {
+            super::InvalidDuration::Form => InvalidValue::wrong_type(value),
+            super::InvalidDuration::TooLong => InvalidValue::because(value, reason),
         })
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         Value::from(format_duration(*self))
     }
 }
@@ -220,17 +222,20 @@ impl Setting for Labels {
             return Ok(Self::default());
         }
         let mut labels = BTreeMap::new();
-        for (name, value) in value.as_mapping().ok_or_else(|| InvalidValue::kind(value))? {
+        for (name, value) in value.as_mapping().ok_or_else(|| InvalidValue::wrong_type(value))? {
             let name = text(name)?;
             let value = text(value).map_err(|invalid| {
                 let found = if value.is_null() { "no value" } else { &invalid.found };
-                InvalidValue { found: format!("{found} for the label {}", in_short(&name.into())), ..invalid }
+                InvalidValue {
+                    found: format!("{found} for the label {}", summarize(&name.into())),
+                    ..invalid
+                }
             });
             labels.insert(name.to_owned(), value?.to_owned());
         }
-        Labels::try_from(labels).map_err(|why| InvalidValue::because(value, why))
+        Labels::try_from(labels).map_err(|reason| InvalidValue::because(value, reason))
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         let label = |(name, value): (&String, &String)| (name.as_str().into(), value.as_str().into());
         Value::Mapping(self.as_map().iter().map(label).collect())
     }
@@ -241,8 +246,8 @@ impl Setting for Vec<SeedAddress> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_SEEDS)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
@@ -251,8 +256,8 @@ impl Setting for Vec<AdvertiseAddress> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_ADVERTISED)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 
@@ -262,52 +267,53 @@ impl<T: Setting> Setting for Option<T> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         if value.is_null() { Ok(None) } else { T::read(value).map(Some) }
     }
-    fn show(&self) -> Value {
-        self.as_ref().map_or(Value::Null, T::show)
+    fn to_yaml(&self) -> Value {
+        self.as_ref().map_or(Value::Null, T::to_yaml)
     }
 }
 
+/// The value as a string. The error for a number or a boolean advises quotes.
 pub(super) fn text(value: &Value) -> Result<&str, InvalidValue> {
     value.as_str().ok_or_else(|| match value {
         Value::Bool(_) | Value::Number(_) => InvalidValue::because(value, "put it in quotes to make it text"),
         Value::Null | Value::String(_) | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => {
-            InvalidValue::kind(value)
+            InvalidValue::wrong_type(value)
         }
     })
 }
 
 /// Reads a list of at most `max` items. The error of an item gets its number.
 pub(super) fn list<T: Setting>(value: &Value, max: usize) -> Result<Vec<T>, InvalidValue> {
-    let items = value.as_sequence().ok_or_else(|| InvalidValue::kind(value))?;
+    let items = value.as_sequence().ok_or_else(|| InvalidValue::wrong_type(value))?;
     if let Some(excess) = items.get(max) {
-        let why = format!("{} items, at most {max} are allowed", items.len());
-        return Err(InvalidValue { part: excess, ..InvalidValue::because(value, why) });
+        let reason = format!("{} items, at most {max} are allowed", items.len());
+        return Err(InvalidValue { part: excess, ..InvalidValue::because(value, reason) });
     }
     let read = |(index, item)| T::read(item).map_err(|invalid| invalid.in_item(index, item));
     items.iter().enumerate().map(read).collect()
 }
 
-pub(super) fn show_list<T: Setting>(items: &[T]) -> Value {
-    Value::Sequence(items.iter().map(T::show).collect())
+pub(super) fn list_to_yaml<T: Setting>(items: &[T]) -> Value {
+    Value::Sequence(items.iter().map(T::to_yaml).collect())
 }
 
 /// A mapping of the fields that are not null, in order.
-pub(super) fn show_fields<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
+pub(super) fn fields_to_yaml<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
     let given = fields.into_iter().filter(|(_, value)| !value.is_null());
     Value::Mapping(given.map(|(name, value)| (name.into(), value)).collect())
 }
 
 /// A short form of a value for errors, on one line.
-fn in_short(value: &Value) -> String {
+fn summarize(value: &Value) -> String {
     match value {
         Value::Null => "nothing".to_owned(),
         Value::Bool(value) => value.to_string(),
         Value::Number(value) => value.to_string(),
         Value::String(text) => {
-            // Before it is shortened, which could cut off the `@` after a password.
+            // Redacted first, because shortening could cut off the `@` by which a password is recognized.
             let text = Redacted::new(text).to_string();
-            let more = if text.chars().count() > MAX_SHOWN { "..." } else { "" };
-            format!("{:?}{more}", text.chars().take(MAX_SHOWN).collect::<String>())
+            let ellipsis = if text.chars().count() > MAX_QUOTED_CHARS { "..." } else { "" };
+            format!("{:?}{ellipsis}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>())
         }
         Value::Sequence(_) => "a list".to_owned(),
         Value::Mapping(_) => "a mapping".to_owned(),

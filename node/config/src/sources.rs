@@ -7,7 +7,7 @@ use super::{
     ENV_PREFIX, GivenBy, Listener, drop_in,
     error::{ConfigError, Origin, Problem, one_line},
     keys::{KEYS, accepts},
-    lines::Lines,
+    lines::{LineMessage, Lines},
     setting::Setting as _,
     writers::Writers,
 };
@@ -31,6 +31,13 @@ const ALIASES_MAX: usize = 8 * super::service::MAX_SERVICES;
 const VALUES_MAX: usize = 20_000;
 const DEPTH_MAX: usize = 16;
 
+/// A problem of a text, and its line.
+pub(super) struct LineProblem {
+    /// From 1; 0 if the line is unknown, or the problem concerns the whole text.
+    pub(super) line: u64,
+    pub(super) problem: Problem,
+}
+
 /// A value given to a key by one source.
 pub(super) struct SourceValue {
     pub(super) origin: Origin,
@@ -51,9 +58,10 @@ impl SourceValue {
 }
 
 /// An item of a list that drop-ins may add to.
-pub(super) struct Item<'a> {
+pub(super) struct ListItem<'a> {
     pub(super) value: &'a Value,
     pub(super) origin: Origin,
+    /// The name of the drop-in that the item comes from; `None` for the main file, the environment and `--set`.
     drop_in: Option<&'a Arc<str>>,
 }
 
@@ -92,7 +100,7 @@ impl Sources {
         }
     }
 
-    /// The values given for `key`; later ones override earlier ones.
+    /// The values given for `key`; later values override earlier values.
     pub(super) fn values(&self, key: &str) -> &[SourceValue] {
         self.values.get(key).map_or(&[], Vec::as_slice)
     }
@@ -102,9 +110,9 @@ impl Sources {
         self.drop_ins.iter().flat_map(move |file| file.values(key)).filter(|given| !given.value.is_null())
     }
 
-    /// The items of the list `key`: those of its last value, then those of the drop-ins. Several applications may need
-    /// the same listener, so only its first copy counts.
-    pub(super) fn items(&self, key: &str) -> Vec<Item<'_>> {
+    /// The items of the list `key`: first the items of the key's last value, then the items of the drop-ins. Several applications
+    /// may need the same listener, so a drop-in's copy of an earlier listener is skipped.
+    pub(super) fn items(&self, key: &str) -> Vec<ListItem<'_>> {
         let mut items = Vec::new();
         let mut listeners = Vec::new();
         for file in std::iter::once(self).chain(&self.drop_ins) {
@@ -119,7 +127,7 @@ impl Sources {
                     }
                     listeners.push(listener);
                 }
-                items.push(Item { value, origin: list.origin_at(&[index]), drop_in });
+                items.push(ListItem { value, origin: list.origin_at(&[index]), drop_in });
             }
         }
         items
@@ -134,7 +142,9 @@ impl Sources {
         let mut names = DropInNames::new();
         for key in drop_in::KEYS {
             for (index, item) in self.items(key).iter().enumerate() {
-                names.extend(item.drop_in.map(|name| ((key, index), Arc::clone(name))));
+                if let Some(name) = item.drop_in {
+                    names.insert((key, index), Arc::clone(name));
+                }
             }
         }
         names
@@ -167,7 +177,7 @@ impl Sources {
 
     /// The origin of the value of `key`: the last source that names it, or else the file as a whole.
     pub(super) fn origin(&self, key: &str) -> Origin {
-        self.values(key).last().map_or_else(|| self.line(0), |last| last.origin.clone())
+        self.values(key).last().map_or_else(|| self.origin_of_line(0), |last| last.origin.clone())
     }
 
     /// Adds the file at `path`.
@@ -201,10 +211,10 @@ impl Sources {
     /// of drop-ins may be open to those who deploy applications, and a rule could give them the policy.
     pub(super) fn ignore_exposed_rules(&mut self, trusted: &[u32]) {
         for file in &mut self.drop_ins {
-            if !file.items(drop_in::RULES).is_empty()
+            if !file.items(drop_in::EXCHANGE_KEY).is_empty()
                 && let Some(exposure) = file.writers.exposure(trusted)
             {
-                file.values.remove(drop_in::RULES);
+                file.values.remove(drop_in::EXCHANGE_KEY);
                 self.ignored.push(format!(
                     "the token_exchange rules in {} are ignored, because other users can change them: {exposure}",
                     file.name
@@ -218,27 +228,27 @@ impl Sources {
         if text.len() as u64 > MAX_TEXT_LEN {
             return self.fail_file(0, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
-        match parse::<Entries>(text) {
+        match parse::<TopLevel>(text) {
             // The text is parsed a second time for the lines of the parts of each value.
-            Ok(Entries::Mapping(entries)) => self.add_entries(entries, parse(text).unwrap_or_default()),
-            Ok(Entries::Other) => self.fail_file(0, Problem::NotAMapping),
-            Err((line, problem)) => self.fail_file(line, problem),
+            Ok(TopLevel::Mapping(entries)) => self.add_entries(entries, parse(text).unwrap_or_default()),
+            Ok(TopLevel::Other) => self.fail_file(0, Problem::NotAMapping),
+            Err(LineProblem { line, problem }) => self.fail_file(line, problem),
         }
     }
 
     /// Adds the top-level `entries` of a file, and refuses a key that is repeated. `lines` has one item for each entry.
     fn add_entries(&mut self, entries: Vec<(Spanned<String>, Value)>, lines: Lines) {
-        let mut lines = lines.0.into_iter();
+        let mut lines = lines.parts.into_iter();
         let mut first_lines = BTreeMap::new();
         for (key, value) in entries {
-            let (_, inner) = lines.next().unwrap_or_default();
+            let inner = lines.next().unwrap_or_default().inner;
             let line = key.referenced.line();
             if let Some(first) = first_lines.get(&key.value) {
-                self.refuse(self.line(line), key.value, Problem::Duplicate { first: *first });
+                self.add_error(self.origin_of_line(line), key.value, Problem::Duplicate { first: *first });
                 continue;
             }
             first_lines.insert(key.value.clone(), line);
-            self.add(self.line(line), key.value, value, inner);
+            self.add(self.origin_of_line(line), key.value, value, inner);
         }
     }
 
@@ -251,25 +261,25 @@ impl Sources {
             let key = upper.to_ascii_lowercase();
             let is_upper_case = key.to_ascii_uppercase() == upper;
             let origin = Origin::Env(name.clone());
-            if is_upper_case && is_known(&key) {
+            if is_upper_case && is_known_key(&key) {
                 match utf8(value.into_vec()) {
                     Ok(text) => self.add_yaml(origin, key, &text),
-                    Err(problem) => self.refuse(origin, key, problem),
+                    Err(problem) => self.add_error(origin, key, problem),
                 }
             } else {
-                let nearest =
-                    nearest(&key, names()).map(|name| format!("{ENV_PREFIX}{}", name.to_ascii_uppercase()));
-                self.refuse(origin, key, Problem::UnknownKey { nearest });
+                let nearest = nearest(&key, key_names())
+                    .map(|name| format!("{ENV_PREFIX}{}", name.to_ascii_uppercase()));
+                self.add_error(origin, key, Problem::UnknownKey { nearest });
             }
         }
     }
 
-    /// Adds `KEY=VALUE` arguments; for the same key, the last one counts.
+    /// Adds `KEY=VALUE` arguments; for the same key, the last argument wins.
     pub(super) fn add_sets(&mut self, sets: &[String]) {
         for set in sets {
             match set.split_once('=') {
                 Some((key, text)) => self.add_yaml(Origin::Set, key.to_owned(), text),
-                None => self.refuse(Origin::Set, shorten(set), Problem::NotAnAssignment),
+                None => self.add_error(Origin::Set, shorten(set), Problem::NotAnAssignment),
             }
         }
     }
@@ -277,15 +287,15 @@ impl Sources {
     /// Adds the value of `key` from the `text` of a variable or an argument.
     fn add_yaml(&mut self, origin: Origin, key: String, text: &str) {
         if text.len() as u64 > MAX_TEXT_LEN {
-            return self.refuse(origin, key, Problem::TooLarge { limit: MAX_TEXT_LEN });
+            return self.add_error(origin, key, Problem::TooLarge { limit: MAX_TEXT_LEN });
         }
-        match argument(&key, text) {
+        match parse_argument(&key, text) {
             Ok(value) => self.add(origin, key, value, Lines::default()),
-            Err((_, problem)) => self.refuse(origin, key, problem),
+            Err(LineProblem { problem, .. }) => self.add_error(origin, key, problem),
         }
     }
 
-    /// Adds a value of `key`, unless that is unknown, or not allowed in a drop-in.
+    /// Adds a value of `key`, unless the key is unknown, or not allowed in a drop-in.
     fn add(&mut self, origin: Origin, key: String, value: Value, lines: Lines) {
         if self.is_drop_in && !drop_in::KEYS.contains(&key.as_str()) {
             let problem = match nearest(&key, drop_in::KEYS) {
@@ -294,39 +304,40 @@ impl Sources {
                     "a drop-in takes only services, listeners and token_exchange; set other keys in the main file".to_owned(),
                 ),
             };
-            return self.refuse(origin, shorten(&key), problem);
+            return self.add_error(origin, shorten(&key), problem);
         }
         match KEYS.iter().find(|known| known.name == key) {
             Some(known) => {
                 self.values.entry(known.name).or_default().push(SourceValue { origin, value, lines })
             }
             None => {
-                let nearest = nearest(&key, names()).map(str::to_owned);
-                self.refuse(origin, shorten(&key), Problem::UnknownKey { nearest });
+                let nearest = nearest(&key, key_names()).map(str::to_owned);
+                self.add_error(origin, shorten(&key), Problem::UnknownKey { nearest });
             }
         }
     }
 
-    fn line(&self, line: u64) -> Origin {
+    fn origin_of_line(&self, line: u64) -> Origin {
         Origin::File { name: Arc::clone(&self.name), line }
     }
 
-    fn refuse(&mut self, origin: Origin, key: String, problem: Problem) {
+    fn add_error(&mut self, origin: Origin, key: String, problem: Problem) {
         self.errors.push(ConfigError { origin, key: Some(key), problem });
     }
 
     fn fail_file(&mut self, line: u64, problem: Problem) {
         self.file_is_readable = false;
-        self.errors.push(ConfigError { origin: self.line(line), key: None, problem });
+        self.errors.push(ConfigError { origin: self.origin_of_line(line), key: None, problem });
     }
 }
 
 /// The value of `key` in an argument or a variable. It is YAML, unless that would misread a text such as `::` or `01`.
-pub(super) fn argument(key: &str, text: &str) -> Result<Value, (u64, Problem)> {
+pub(super) fn parse_argument(key: &str, text: &str) -> Result<Value, LineProblem> {
     let as_text = Value::from(text.trim());
     if text.trim().is_empty() {
         return Ok(Value::Null);
-    } else if text.parse::<Ipv6Addr>().is_ok() {
+    }
+    if text.parse::<Ipv6Addr>().is_ok() {
         return Ok(as_text);
     }
     let value: Value = parse(text)?;
@@ -334,12 +345,12 @@ pub(super) fn argument(key: &str, text: &str) -> Result<Value, (u64, Problem)> {
     Ok(if is_text { as_text } else { value })
 }
 
-fn names() -> impl Iterator<Item = &'static str> {
+fn key_names() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|key| key.name)
 }
 
-fn is_known(name: &str) -> bool {
-    names().any(|known| known == name)
+fn is_known_key(name: &str) -> bool {
+    key_names().any(|known| known == name)
 }
 
 /// Truncates an unknown key, which may have any length.
@@ -398,8 +409,8 @@ fn too_complex() -> String {
     )
 }
 
-/// The parser's words for a wrong shape, and ours.
-const SHAPES: [(&str, &str); 4] = [
+/// The parser's messages for a wrong shape, each with its replacement.
+const SHAPE_MESSAGES: [(&str, &str); 4] = [
     ("expected mapping start", "expected `key: value`"),
     ("expected sequence start", "expected a list, such as [a, b]"),
     ("expected string scalar", "expected text, not a list or `key: value` (workload:NAME has no space)"),
@@ -409,32 +420,33 @@ const SHAPES: [(&str, &str); 4] = [
 /// What is wrong with a document, without its position.
 pub(super) fn message_of(error: &Error) -> String {
     let message = UserMessageFormatter.format_message(error.without_snippet());
-    match SHAPES.iter().find(|(theirs, _)| *theirs == message) {
-        Some((_, ours)) => (*ours).to_owned(),
+    match SHAPE_MESSAGES.iter().find(|(original, _)| *original == message) {
+        Some((_, replacement)) => (*replacement).to_owned(),
         None => message.into_owned(),
     }
 }
 
 /// Parses one YAML document. An error comes with its line, or 0 if that is unknown.
-pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64, Problem)> {
-    deserialize(text).map_err(|(line, message)| (line, Problem::Syntax(message)))
+pub(super) fn parse<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, LineProblem> {
+    deserialize(text)
+        .map_err(|LineMessage { line, message }| LineProblem { line, problem: Problem::Syntax(message) })
 }
 
-/// [`parse`] with the bare message, for a type whose shape the text may miss although it is valid YAML.
-pub(super) fn deserialize<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, (u64, String)> {
+/// [`parse`] with the bare message, for callers whose text may be valid YAML and still not fit `T`.
+pub(super) fn deserialize<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, LineMessage> {
     serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
         let line = error.location().map_or(0, |location| location.line());
         if exceeds_budget(error.without_snippet()) {
-            return (line, too_complex());
+            return LineMessage { line, message: too_complex() };
         }
-        if let Some((line, advice)) = no_break_space(text, line) {
-            return (line, advice);
+        if let Some(advice) = no_break_space(text, line) {
+            return advice;
         }
         let mut message = one_line(&message_of(&error));
         if has_unquoted_ipv6(text, line) {
             message.push_str("; put an IPv6 address in quotes, as in \"::\"");
         }
-        (line, message)
+        LineMessage { line, message }
     })
 }
 
@@ -445,70 +457,71 @@ fn has_unquoted_ipv6(text: &str, line: u64) -> bool {
     entry.split_whitespace().nth(1).is_some_and(|value| value.ends_with("::"))
 }
 
-/// The first line up to `last` that was pasted from a web page, and what to do. YAML takes a no-break space for part of a word,
-/// and stumbles only later.
-pub(super) fn no_break_space(text: &str, last: u64) -> Option<(u64, String)> {
-    let is_pasted = |text: &str| text.split('#').next().unwrap_or_default().contains('\u{a0}');
-    let (_, line) = text.lines().zip(1..=last).find(|(text, _)| is_pasted(text))?;
-    Some((line, "the line has a no-break space (U+00A0); type a plain one".to_owned()))
+/// The first line up to `last` that has a no-break space outside a comment, as text pasted from a web page does. YAML takes that
+/// space for part of a word, and reports an error only in a later line.
+pub(super) fn no_break_space(text: &str, last: u64) -> Option<LineMessage> {
+    let has_no_break_space = |text: &str| text.split('#').next().unwrap_or_default().contains('\u{a0}');
+    let (_, line) = text.lines().zip(1..=last).find(|(text, _)| has_no_break_space(text))?;
+    Some(LineMessage { line, message: "the line has a no-break space (U+00A0); type a plain one".to_owned() })
 }
 
 /// The top level of a file: its entries in order, including repeated keys.
-pub(super) enum Entries {
+pub(super) enum TopLevel {
     Mapping(Vec<(Spanned<String>, Value)>),
+    /// A list or a scalar.
     Other,
 }
 
-impl<'de> Deserialize<'de> for Entries {
+impl<'de> Deserialize<'de> for TopLevel {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(EntriesVisitor)
+        deserializer.deserialize_any(TopLevelVisitor)
     }
 }
 
-struct EntriesVisitor;
+struct TopLevelVisitor;
 
-impl<'de> Visitor<'de> for EntriesVisitor {
-    type Value = Entries;
+impl<'de> Visitor<'de> for TopLevelVisitor {
+    type Value = TopLevel;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("lines of the form `key: value`")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<TopLevel, A::Error> {
         let mut entries = Vec::new();
         while let Some(entry) = map.next_entry()? {
             entries.push(entry);
         }
-        Ok(Entries::Mapping(entries))
+        Ok(TopLevel::Mapping(entries))
     }
 
     /// A file that holds only comments sets nothing.
-    fn visit_unit<E>(self) -> Result<Entries, E> {
-        Ok(Entries::Mapping(Vec::new()))
+    fn visit_unit<E>(self) -> Result<TopLevel, E> {
+        Ok(TopLevel::Mapping(Vec::new()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Entries, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<TopLevel, A::Error> {
         while items.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(Entries::Other)
+        Ok(TopLevel::Other)
     }
 
-    fn visit_str<E>(self, _: &str) -> Result<Entries, E> {
-        Ok(Entries::Other)
+    fn visit_str<E>(self, _: &str) -> Result<TopLevel, E> {
+        Ok(TopLevel::Other)
     }
 
-    fn visit_bool<E>(self, _: bool) -> Result<Entries, E> {
-        Ok(Entries::Other)
+    fn visit_bool<E>(self, _: bool) -> Result<TopLevel, E> {
+        Ok(TopLevel::Other)
     }
 
-    fn visit_u64<E>(self, _: u64) -> Result<Entries, E> {
-        Ok(Entries::Other)
+    fn visit_u64<E>(self, _: u64) -> Result<TopLevel, E> {
+        Ok(TopLevel::Other)
     }
 
-    fn visit_i64<E>(self, _: i64) -> Result<Entries, E> {
-        Ok(Entries::Other)
+    fn visit_i64<E>(self, _: i64) -> Result<TopLevel, E> {
+        Ok(TopLevel::Other)
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Entries, E> {
-        Ok(Entries::Other)
+    fn visit_f64<E>(self, _: f64) -> Result<TopLevel, E> {
+        Ok(TopLevel::Other)
     }
 }

@@ -75,7 +75,7 @@ macro_rules! settings {
 
             /// Every key with its value as YAML, in the order of the table.
             pub fn values(&self) -> Vec<(&'static $crate::Key, serde_yaml::Value)> {
-                let values = [$( $crate::setting::Setting::show(&self.$name) ),+];
+                let values = [$( $crate::setting::Setting::to_yaml(&self.$name) ),+];
                 KEYS.iter().zip(values).collect()
             }
 
@@ -113,7 +113,7 @@ macro_rules! settings {
     (@take reload $this:ident $other:ident $name:ident) => {
         $this.$name = $other.$name;
         match $other.given.remove(stringify!($name)) {
-            Some(by) => $this.given.insert(stringify!($name), by),
+            Some(source) => $this.given.insert(stringify!($name), source),
             None => $this.given.remove(stringify!($name)),
         };
     };
@@ -121,7 +121,7 @@ macro_rules! settings {
         $reader.setting(stringify!($name), $default)
     };
     (@read $reader:ident $parsed:ident $name:ident $default:literal $derive:path) => {
-        $reader.setting_or(stringify!($name), |host_name| $derive(&$parsed, host_name))
+        $reader.setting_or_derived(stringify!($name), |host_name| $derive(&$parsed, host_name))
     };
 }
 pub(super) use settings;
@@ -130,7 +130,7 @@ pub(super) use settings;
 pub(super) type Derived<T> = Result<Option<T>, String>;
 
 /// The value that the sources give a key in the end.
-enum Given<T> {
+enum GivenValue<T> {
     Nothing,
     Valid(T),
     InvalidValue,
@@ -151,9 +151,9 @@ impl<'a> Reader<'a> {
     /// The value of `key`, or its default.
     pub(super) fn setting<T: Setting>(&mut self, key: &'static str, default: &str) -> Option<T> {
         match self.given(key) {
-            Given::Valid(value) => Some(value),
-            Given::InvalidValue => None,
-            Given::Nothing => {
+            GivenValue::Valid(value) => Some(value),
+            GivenValue::InvalidValue => None,
+            GivenValue::Nothing => {
                 let value = serde_yaml::from_str(default).unwrap_or_default();
                 T::read(&value).ok().or_else(|| {
                     self.refuse(key, Problem::Rule(format!("the built-in default {default:?} is not valid")))
@@ -162,21 +162,22 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The value of `key`, or the one that `derive` determines from this host's name.
-    pub(super) fn setting_or<T: Setting>(
+    /// The value of `key`, or the value that `derive` determines from this host's name.
+    pub(super) fn setting_or_derived<T: Setting>(
         &mut self,
         key: &'static str,
         derive: impl FnOnce(&str) -> Derived<T>,
     ) -> Option<T> {
         match self.given(key) {
-            Given::Valid(value) => Some(value),
-            Given::InvalidValue => None,
-            Given::Nothing => {
-                derive(self.host_name).unwrap_or_else(|why| self.refuse(key, Problem::Rule(why)))
+            GivenValue::Valid(value) => Some(value),
+            GivenValue::InvalidValue => None,
+            GivenValue::Nothing => {
+                derive(self.host_name).unwrap_or_else(|reason| self.refuse(key, Problem::Rule(reason)))
             }
         }
     }
 
+    /// Records an error of `key`. Returns `None`, as the value of that key.
     fn refuse<T>(&mut self, key: &'static str, problem: Problem) -> Option<T> {
         self.errors.push(ConfigError {
             origin: self.sources.origin(key),
@@ -186,11 +187,11 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// Validates every value that the sources give `key`; the last one counts, with what drop-ins add to it.
-    fn given<T: Setting>(&mut self, key: &'static str) -> Given<T> {
+    /// Validates every value that the sources give `key`; the last value wins, and the items of drop-ins are appended to it.
+    fn given<T: Setting>(&mut self, key: &'static str) -> GivenValue<T> {
         let sources = self.sources;
         let errors_before = self.errors.len();
-        let mut last = Given::Nothing;
+        let mut last = GivenValue::Nothing;
         for source in sources.values(key).iter().chain(sources.additions(key)) {
             last = self.read(key, &source.value, |path| source.origin_at(path));
         }
@@ -198,33 +199,35 @@ impl<'a> Reader<'a> {
             return last;
         }
         if self.errors.len() > errors_before {
-            return Given::InvalidValue;
+            return GivenValue::InvalidValue;
         }
-        // Each file is valid by itself, which leaves clashes between them, and the limit.
-        let all = Value::Sequence(sources.items(key).iter().map(|item| item.value.clone()).collect());
-        self.read(key, &all, |path| sources.item_origin(key, path.first().copied().unwrap_or(0)))
+        // Each file is valid by itself. Reading the joined list finds clashes between files, and too many items.
+        let joined = Value::Sequence(sources.items(key).iter().map(|item| item.value.clone()).collect());
+        self.read(key, &joined, |path| sources.item_origin(key, path.first().copied().unwrap_or(0)))
     }
 
-    /// Converts one `value` of `key`, or notes its error. `origin_at` locates a part of the value by its path of indices.
+    /// Converts one `value` of `key`, or records its error. `origin_at` locates a part of the value by its path of indices.
     fn read<T: Setting>(
         &mut self,
         key: &str,
         value: &Value,
         origin_at: impl Fn(&[usize]) -> Origin,
-    ) -> Given<T> {
+    ) -> GivenValue<T> {
         if value.is_null() {
-            return Given::Nothing;
+            return GivenValue::Nothing;
         }
         let invalid = match T::read(value) {
-            Ok(setting) => return Given::Valid(setting),
+            Ok(setting) => return GivenValue::Valid(setting),
             Err(invalid) => invalid,
         };
         let origin = origin_at(&path_to(value, invalid.part).unwrap_or_default());
-        let problem = match (invalid.first, invalid.why) {
-            (Some(first), Some(why)) => Problem::Rule(format!("{why} (first at {})", origin_at(&[first]))),
-            (_, why) => Problem::Value { found: invalid.found, why, expected: T::EXPECTED },
+        let problem = match (invalid.clashes_with, invalid.reason) {
+            (Some(first), Some(reason)) => {
+                Problem::Rule(format!("{reason} (first at {})", origin_at(&[first])))
+            }
+            (_, reason) => Problem::Value { found: invalid.found, why: reason, expected: T::EXPECTED },
         };
         self.errors.push(ConfigError { origin, key: Some(key.to_owned()), problem });
-        Given::InvalidValue
+        GivenValue::InvalidValue
     }
 }

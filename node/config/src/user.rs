@@ -1,6 +1,6 @@
 //! Unix users of this host, for `metrics_users`.
 
-use super::setting::{InvalidValue, Setting, list, show_list, text};
+use super::setting::{InvalidValue, Setting, list, list_to_yaml, text};
 use serde_yaml::Value;
 
 const MAX_USERS: usize = 64;
@@ -38,7 +38,7 @@ impl Setting for UnixUser {
         }
         Ok(name.parse().map_or_else(|_| Self::Name(name.to_owned()), Self::Id))
     }
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         match self {
             Self::Name(name) => Value::from(name.as_str()),
             Self::Id(uid) => Value::from(*uid),
@@ -51,8 +51,8 @@ impl Setting for Vec<UnixUser> {
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         list(value, MAX_USERS)
     }
-    fn show(&self) -> Value {
-        show_list(self)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(self)
     }
 }
 

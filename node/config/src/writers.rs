@@ -16,21 +16,29 @@ const ROOT: u32 = 0;
 
 /// A file and its folders, as they were when the file was read.
 #[derive(Default)]
-pub(super) struct Writers(Vec<(PathBuf, Metadata)>);
+pub(super) struct Writers {
+    inodes: Vec<Inode>,
+}
+
+/// A file or folder, with its owner and mode.
+struct Inode {
+    path: PathBuf,
+    metadata: Metadata,
+}
 
 impl Writers {
-    /// The writers of `file`, which was opened at `path`. If that is a symbolic link, the folders of all links on the way
-    /// count, and that of the target.
+    /// The writers of `file`, which was opened at `path`. If `path` is a symbolic link, the folders of all links on the way are
+    /// included, and the folder of the target.
     pub(super) fn of(file: &File, path: &Path) -> io::Result<Self> {
-        let mut places = Vec::new();
+        let mut inodes = Vec::new();
         let mut path = path.to_owned();
         for _ in 0..=LINKS_MAX {
             let folder = path.parent().unwrap_or(&path).to_owned();
-            places.push((folder.clone(), fs::metadata(&folder)?));
+            inodes.push(Inode { path: folder.clone(), metadata: fs::metadata(&folder)? });
             if !path.is_symlink() {
-                // The open file is asked, because `path` may lead to another one by now.
-                places.push((path, file.metadata()?));
-                return Ok(Self(places));
+                // The metadata comes from the open file, because `path` may lead to another file by now.
+                inodes.push(Inode { path, metadata: file.metadata()? });
+                return Ok(Self { inodes });
             }
             path = folder.join(fs::read_link(&path)?);
         }
@@ -41,15 +49,15 @@ impl Writers {
     pub(super) fn exposure(&self, trusted: &[u32]) -> Option<String> {
         let mut causes = Vec::new();
         let mut commands = Vec::new();
-        for (path, metadata) in &self.0 {
-            let shown = path.display();
+        for Inode { path, metadata } in &self.inodes {
+            let displayed = path.display();
             let argument = p2p_types::advice::quoted(&path.to_string_lossy());
             if !trusted.contains(&metadata.uid()) {
-                causes.push(format!("user {} owns {shown}", metadata.uid()));
+                causes.push(format!("user {} owns {displayed}", metadata.uid()));
                 commands.push(format!("chown root {argument}"));
             }
             if metadata.mode() & SHARED_WRITE != 0 {
-                causes.push(format!("{shown} has the mode {:04o}", metadata.mode() & 0o7777));
+                causes.push(format!("{displayed} has the mode {:04o}", metadata.mode() & 0o7777));
                 commands.push(format!("chmod go-w {argument}"));
             }
         }
@@ -61,7 +69,7 @@ impl Writers {
 }
 
 /// Root and the node's user. This process may only check the configuration of another user's node, so the owner of the
-/// `state_directory` counts, too. That user can read the keys that sign tokens anyway.
+/// `state_directory` is trusted, too. That user can read the keys that sign tokens anyway.
 pub(super) fn trusted_users(state_directory: Option<&Path>) -> Vec<u32> {
     let mut users = vec![ROOT, geteuid().as_raw()];
     if let Some(directory) = state_directory

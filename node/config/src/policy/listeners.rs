@@ -1,6 +1,6 @@
 //! Reads the entries of `listeners`.
 
-use super::{Mention, Reader, Text, line, not_missing};
+use super::{Mention, Reader, Text, line_of, not_missing};
 use crate::{
     ListenAddress, Listener,
     listener::{self, MAX_LISTENERS},
@@ -33,39 +33,45 @@ pub(super) struct ListenerEntry {
     allowed_origins: Option<Vec<Text>>,
 }
 
-/// The line of the first entry beyond the limit of listeners on `nodes`, a name or a pattern, and what is wrong. A node could only
-/// leave out the last ones in the list, which may be those that are in use.
+/// The line of the first entry beyond the limit of listeners on `nodes`, a name or a pattern, and the error message. The policy
+/// is refused, because a node could only omit the last listeners in the list, which may be in use.
 pub fn surplus_listener(entries: &[PolicyListener], nodes: &str) -> Option<(u64, String)> {
     if entries.len() <= MAX_LISTENERS {
         return None;
     }
-    let mut opened = entries.iter().filter(|entry| entry.nodes.iter().any(|glob| glob.matches(nodes)));
-    let surplus = opened.nth(MAX_LISTENERS)?;
-    let why = format!(
+    let mut on_these_nodes =
+        entries.iter().filter(|entry| entry.nodes.iter().any(|glob| glob.matches(nodes)));
+    let surplus = on_these_nodes.nth(MAX_LISTENERS)?;
+    let reason = format!(
         "with this entry, the policy opens more than {MAX_LISTENERS} listeners on {nodes}; remove one, or let gRPC and HTTP \
          services share a listener without `service`"
     );
-    Some((surplus.line, why))
+    Some((surplus.line, reason))
 }
 
 impl Reader {
+    /// Validates one entry, and adds it to the policy.
     pub(super) fn listener(&mut self, entry: &ListenerEntry) {
-        let at = entry.listen.as_ref().map_or(line(&entry.nodes), line);
-        let earlier_mistakes = self.mistakes.len();
+        let line = entry.listen.as_ref().map_or(line_of(&entry.nodes), line_of);
+        let errors_before = self.errors.len();
         let nodes = self.nodes(&entry.nodes.value);
         if entry.nodes.value.is_empty() {
-            self.mistakes.push((line(&entry.nodes), "a listener needs nodes".to_owned()));
+            self.add_error(line_of(&entry.nodes), "a listener needs nodes".to_owned());
         }
-        let service = self.optional(entry.service.as_ref());
-        let namespace = self.optional(entry.namespace.as_ref());
-        let implied = if entry.service.is_some() { Protocol::Tcp } else { Protocol::Grpc };
-        let protocol = self.optional(entry.protocol.as_ref()).unwrap_or(implied);
-        let hosts =
-            self.normalized(entry.hosts.as_deref(), listener::MAX_HOSTS, listener::HOST_FORM, listener::host);
+        let service = self.parse_optional(entry.service.as_ref());
+        let namespace = self.parse_optional(entry.namespace.as_ref());
+        let default_protocol = if entry.service.is_some() { Protocol::Tcp } else { Protocol::Grpc };
+        let protocol = self.parse_optional(entry.protocol.as_ref()).unwrap_or(default_protocol);
+        let hosts = self.normalize_list(
+            entry.hosts.as_deref(),
+            listener::MAX_HOSTS,
+            listener::HOST_FORM,
+            listener::normalize_host,
+        );
         let origin = |text: &str| Some(WebOrigin::parse(text)?.to_string());
         let allowed_origins =
-            self.normalized(entry.allowed_origins.as_deref(), origin::MAX_ORIGINS, origin::FORM, origin);
-        if self.mistakes.len() > earlier_mistakes {
+            self.normalize_list(entry.allowed_origins.as_deref(), origin::MAX_ORIGINS, origin::FORM, origin);
+        if self.errors.len() > errors_before {
             return;
         }
 
@@ -74,17 +80,17 @@ impl Reader {
             match HostName::of(namespace.as_ref(), service.as_ref()) {
                 Ok(valid) => name = Some(valid),
                 Err(error) => {
-                    return self.mistakes.push((at, format!("this listener can have no name: {error}")));
+                    return self.add_error(line, format!("this listener can have no name: {error}"));
                 }
             }
         }
         let text = entry.listen.as_ref().map(|text| text.value.as_str());
-        let ListenAddress { socket: listen, is_localhost } = match address(text, name.as_ref()) {
+        let ListenAddress { socket: listen, is_localhost } = match listen_address(text, name.as_ref()) {
             Ok(address) => address,
-            Err(why) => return self.mistakes.push((at, why)),
+            Err(reason) => return self.add_error(line, reason),
         };
         let listener = PolicyListener {
-            line: at,
+            line,
             nodes,
             listen,
             is_localhost,
@@ -95,24 +101,15 @@ impl Reader {
             hosts,
             allowed_origins,
         };
-        if let Some(why) = Listener::of_policy(&listener).contradiction() {
-            return self.mistakes.push((at, why.to_owned()));
+        if let Some(reason) = Listener::of_policy(&listener).validation_error() {
+            return self.add_error(line, reason.to_owned());
         }
-        if let Some(why) =
-            self.document.policy.listeners.iter().find_map(|other| name_clash(&listener, other))
-        {
-            return self.mistakes.push((at, why));
+        if let Some(reason) = conflict(&listener, &self.document.policy.listeners) {
+            return self.add_error(line, reason);
         }
-        let mut others = self.document.policy.listeners.iter();
-        if let Some(other) =
-            others.find(|other| other.listen == listen && other.opens_on_any(&listener.nodes))
-        {
-            let why = format!("the entry in line {} also opens {listen} on some of these nodes", other.line);
-            return self.mistakes.push((at, why));
-        }
-        self.document.mentions.push((at, Mention::Port(listen.port())));
+        self.document.mentions.push((line, Mention::Port(listen.port())));
         if listener.service.is_some() {
-            self.document.mentions.push((at, Mention::Target(listener.target(), protocol)));
+            self.document.mentions.push((line, Mention::Target(listener.target(), protocol)));
         }
         self.document.policy.listeners.push(listener);
     }
@@ -122,38 +119,41 @@ impl Reader {
         let entries = &self.document.policy.listeners;
         let patterns: BTreeSet<String> =
             entries.iter().flat_map(|entry| &entry.nodes).map(ToString::to_string).collect();
-        self.mistakes.extend(patterns.iter().find_map(|pattern| surplus_listener(entries, pattern)));
+        if let Some((line, reason)) = patterns.iter().find_map(|pattern| surplus_listener(entries, pattern)) {
+            self.add_error(line, reason);
+        }
     }
 
-    /// The items of a list with at most `most` entries, each as `normalize` gives it. `form` says what an item must look like.
-    fn normalized(
+    /// The items of a list with at most `max` entries, each converted by `normalize`. `form` is the error for an item that
+    /// `normalize` rejects.
+    fn normalize_list(
         &mut self,
         list: Option<&[Text]>,
-        most: usize,
+        max: usize,
         form: &str,
         normalize: impl Fn(&str) -> Option<String>,
     ) -> Vec<String> {
         let list = list.unwrap_or_default();
-        if let Some(surplus) = list.get(most) {
-            self.mistakes.push((line(surplus), format!("this list may have at most {most} entries")));
+        if let Some(surplus) = list.get(max) {
+            self.add_error(line_of(surplus), format!("this list may have at most {max} entries"));
             return Vec::new();
         }
         list.iter().filter_map(|text| self.checked(text, normalize(&text.value).ok_or(form))).collect()
     }
 
     /// The value of a key that may be absent.
-    fn optional<T: FromStr<Err: Display>>(&mut self, text: Option<&Text>) -> Option<T> {
+    fn parse_optional<T: FromStr<Err: Display>>(&mut self, text: Option<&Text>) -> Option<T> {
         self.parsed(text?)
     }
 }
 
 /// The address of an entry with this value of `listen`, and with this `name`.
-fn address(listen: Option<&str>, name: Option<&HostName>) -> Result<ListenAddress, String> {
+fn listen_address(listen: Option<&str>, name: Option<&HostName>) -> Result<ListenAddress, String> {
     let Some(name) = name else {
         let Some(listen) = listen else {
             return Err("a listener needs `by_name: true` or `listen`".to_owned());
         };
-        return loopback(listen).map_err(|why| format!("{listen:?}: {why}"));
+        return parse_loopback(listen).map_err(|reason| format!("{listen:?}: {reason}"));
     };
     let port = listen.map_or(Ok(host_name::PORT), str::parse);
     if let Ok(port) = port {
@@ -170,7 +170,17 @@ fn address(listen: Option<&str>, name: Option<&HostName>) -> Result<ListenAddres
     }
 }
 
-/// Why the name of `listener` cannot exist beside that of `other`. A name means the same on all hosts.
+/// Why `listener` cannot exist beside the `earlier` entries: its name or its address clashes with one of them.
+fn conflict(listener: &PolicyListener, earlier: &[PolicyListener]) -> Option<String> {
+    if let Some(reason) = earlier.iter().find_map(|other| name_clash(listener, other)) {
+        return Some(reason);
+    }
+    let listen = listener.listen;
+    let other = earlier.iter().find(|other| other.listen == listen && other.opens_on_any(&listener.nodes))?;
+    Some(format!("the entry in line {} also opens {listen} on some of these nodes", other.line))
+}
+
+/// Why the name of `listener` cannot exist beside the name of `other`. A name means the same on all hosts.
 fn name_clash(listener: &PolicyListener, other: &PolicyListener) -> Option<String> {
     let name = listener.name.as_ref()?;
     let other_name = other.name.as_ref()?;
@@ -198,7 +208,8 @@ fn name_clash(listener: &PolicyListener, other: &PolicyListener) -> Option<Strin
     None
 }
 
-fn loopback(text: &str) -> Result<ListenAddress, &'static str> {
+/// Parses the `listen` of a listener without a name, which must be on loopback.
+fn parse_loopback(text: &str) -> Result<ListenAddress, &'static str> {
     let Some(address) = ListenAddress::parse(text) else {
         return Err("listen is a port up to 65535, localhost:PORT or IP:PORT");
     };
@@ -241,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_name_and_its_address_mean_one_thing() {
-        for (keys, why) in [
+        for (keys, reason) in [
             ("service: DB.Orders", "is also the name of db.orders"),
             ("service: db.cache, listen: '127.191.218.94:18002'", "give it another one"),
             ("service: db.orders, listen: '127.128.0.1:18001'", "has another address"),
@@ -253,8 +264,8 @@ mod tests {
             let text = format!(
                 "listeners:\n- {{service: db.orders, by_name: true, nodes: [a]}}\n- {{by_name: true, nodes: [b], {keys}}}"
             );
-            let mistakes = parse(&text).unwrap_err().0;
-            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{keys}: {mistakes:?}");
+            let errors = parse(&text).unwrap_err().0;
+            assert!(errors.len() == 1 && errors[0].contains(reason), "{keys}: {errors:?}");
         }
     }
 
@@ -267,15 +278,15 @@ mod tests {
         };
         review(&policy("job-1")).unwrap();
         for nodes in ["web-1", "'web-*'", "'*'"] {
-            let mistakes = review(&policy(nodes)).unwrap_err().0;
-            assert!(mistakes[0].starts_with("line 258: with this entry"), "{mistakes:?}");
+            let errors = review(&policy(nodes)).unwrap_err().0;
+            assert!(errors[0].starts_with("line 258: with this entry"), "{errors:?}");
             parse(&policy(nodes)).expect("a stored policy stays valid");
         }
     }
 
     #[test]
-    fn a_wrong_entry_is_one_mistake() {
-        for (entry, why) in [
+    fn a_wrong_entry_is_one_error() {
+        for (entry, reason) in [
             ("listen: '0.0.0.0:16379', nodes: [a]", "only loopback"),
             ("listen: '10.0.0.1:16379', nodes: [a]", "only loopback"),
             ("listen: 70000, nodes: [a]", "a port up to 65535"),
@@ -292,8 +303,8 @@ mod tests {
             ("listen: 'localhost:15432', nodes: ['*-1']", "line 2 also opens 127.0.0.1:15432"),
             ("listen: '[::ffff:127.0.0.1]:15432', nodes: [web-1]", "line 2 also opens"),
         ] {
-            let mistakes = parse(&format!("listeners:\n- {DB}\n- {{{entry}}}")).unwrap_err().0;
-            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{entry}: {mistakes:?}");
+            let errors = parse(&format!("listeners:\n- {DB}\n- {{{entry}}}")).unwrap_err().0;
+            assert!(errors.len() == 1 && errors[0].contains(reason), "{entry}: {errors:?}");
         }
         for entry in ["listen: 15432, nodes: ['job-*']", "listen: '[::1]:15432', nodes: [web-1]"] {
             assert_eq!(check(&format!("listeners: [{DB}, {{{entry}}}]")), Ok(Vec::new()), "{entry}");

@@ -11,6 +11,7 @@ pub(crate) use warnings::{odd_subject, undeclared_workload};
 
 use super::{
     error::one_line,
+    lines::LineMessage,
     parse_duration,
     sources::{message_of, no_break_space},
 };
@@ -31,21 +32,23 @@ pub const NO_RULES: &str = "mode: enforce";
 
 /// The maximum number of subsets in a split; each call looks at all of them.
 const MAX_SUBSETS: usize = 16;
-/// The maximum number of mistakes, or of warnings, that are reported.
+/// The maximum number of errors, or of warnings, that are reported.
 const MAX_ERRORS: usize = 20;
 
-/// The mistakes in a document, as `line N: what` each.
+/// The errors in a document, each as `line N: message`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct ValidationErrors(pub Vec<String>);
 
+/// A string of the document, with its position.
 type Text = Spanned<String>;
 
+/// The top-level keys of a policy, as they are written.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Keys {
+struct PolicyKeys {
     mode: Option<Text>,
-    // A bare `default:` is a slip.
+    // A `default:` without a value is an oversight, and is refused.
     #[serde(deserialize_with = "not_missing")]
     default: Option<Text>,
     // Optional, because a key whose entries are all commented out is null.
@@ -57,8 +60,8 @@ struct Keys {
     tests: Option<Vec<TestEntry>>,
 }
 
-impl Keys {
-    /// Whether the document says anything. A key without a value does not count.
+impl PolicyKeys {
+    /// Whether the document has any key with a value.
     fn has_any(&self) -> bool {
         self.mode.is_some()
             || self.default.is_some()
@@ -71,7 +74,7 @@ impl Keys {
     }
 }
 
-/// Reads a key that is present as `Some`, so that one without a value is not taken for a missing one.
+/// Reads a key that is present as `Some`, so that a key without a value is not taken for a missing key.
 fn not_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -82,7 +85,7 @@ fn not_missing<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 #[serde(deny_unknown_fields)]
 struct WorkloadEntry {
     nodes: Spanned<Vec<Text>>,
-    // A bare `user:` is a slip.
+    // A `user:` without a value is an oversight, and is refused.
     #[serde(default, deserialize_with = "not_missing")]
     user: Option<Text>,
     #[serde(default, deserialize_with = "not_missing")]
@@ -113,7 +116,7 @@ struct RouteEntry {
     timeout: Option<Text>,
     idempotent: Option<bool>,
     hash_on: Option<Text>,
-    // A bare key is a slip.
+    // A key without a value is an oversight, and is refused.
     #[serde(default, deserialize_with = "not_missing")]
     queue_timeout: Option<Text>,
     #[serde(default, deserialize_with = "not_missing")]
@@ -143,15 +146,15 @@ struct TestEntry {
 ///
 /// # Errors
 ///
-/// The first mistake of syntax or shape; otherwise all mistakes of meaning.
+/// The first error of syntax or shape; otherwise all semantic errors.
 pub fn parse(text: &str) -> Result<Document, ValidationErrors> {
     let mut options = options();
-    // A stored policy may have a tag such as `!str`, which is refused in a new one.
+    // A stored policy may have a tag such as `!str`, which is refused in a new policy.
     options.tag_policy = TagPolicy::default();
     read(text, options).map(|(document, _)| document)
 }
 
-/// Reads a policy that is to be applied. What depends on the policy before it is left to [`providers::required`] and
+/// Reads a policy that is to be applied. The checks that depend on the previous policy are left to [`providers::required`] and
 /// [`Document::new_shared_users`].
 ///
 /// # Errors
@@ -166,7 +169,9 @@ pub fn review(text: &str) -> Result<Document, ValidationErrors> {
     }
     let mut reader = Reader { document, ..Reader::default() };
     reader.check_listener_count();
-    tests.iter().for_each(|entry| reader.test(entry));
+    for entry in &tests {
+        reader.test(entry);
+    }
     reader.finish()
 }
 
@@ -179,15 +184,15 @@ fn check(text: &str) -> Result<Vec<String>, ValidationErrors> {
 /// A valid document.
 #[derive(Debug, Default)]
 pub struct Document {
-    /// What it says.
+    /// The policy that the document describes.
     pub policy: Policy,
     /// Whether the text has any key with a value.
     has_keys: bool,
-    /// The warnings about entries that an earlier one hides, each with its line.
-    shadowed: Vec<(u64, String)>,
+    /// The warnings about entries that an earlier entry hides.
+    shadowed: Vec<LineMessage>,
     /// The names that may deserve a warning, each with its line.
     mentions: Vec<(u64, Mention)>,
-    /// The workloads whose patterns of nodes cross, and that have one user.
+    /// The pairs of workloads that have the same user, and whose patterns can match the same node.
     shared_users: Vec<SharedUser>,
     /// The methods of each route.
     routed: Vec<Scope>,
@@ -199,10 +204,10 @@ fn read(text: &str, options: Options) -> Result<(Document, Vec<TestEntry>), Vali
     let mut reader = Reader::default();
     reader.document.has_keys = keys.has_any();
     if let Some(mode) = &keys.mode {
-        reader.document.policy.audit = reader.is(mode, "audit", "enforce");
+        reader.document.policy.audit = reader.is_first_choice(mode, "audit", "enforce");
     }
     if let Some(default) = &keys.default {
-        let denies = reader.is(default, "deny", "allow");
+        let denies = reader.is_first_choice(default, "deny", "allow");
         reader.document.policy.default = if denies { DefaultAccess::Deny } else { DefaultAccess::Allow };
     }
     // Workloads come first, because rules refer to them.
@@ -224,27 +229,29 @@ fn read(text: &str, options: Options) -> Result<(Document, Vec<TestEntry>), Vali
     Ok((reader.finish()?, keys.tests.unwrap_or_default()))
 }
 
-/// Parses the YAML, up to the first mistake of syntax or shape.
-fn read_keys(text: &str, options: Options) -> Result<Keys, ValidationErrors> {
+/// Parses the YAML, up to the first error of syntax or shape.
+fn read_keys(text: &str, options: Options) -> Result<PolicyKeys, ValidationErrors> {
     if text.len() > MAX_POLICY_BYTES {
         return Err(ValidationErrors(vec![format!(
             "the policy is larger than {} KiB",
             MAX_POLICY_BYTES / 1024
         )]));
     }
-    let error = match serde_saphyr::from_str_with_options::<Option<Keys>>(text, options) {
+    let error = match serde_saphyr::from_str_with_options::<Option<PolicyKeys>>(text, options) {
         Ok(keys) => return Ok(keys.unwrap_or_default()),
         Err(error) => error,
     };
-    let at = error.location().map_or(1, |at| at.line());
-    let mistake = no_break_space(text, at).unwrap_or_else(|| (at, message_of(&error)));
-    Err(ValidationErrors(by_line(vec![mistake])))
+    let line = error.location().map_or(1, |location| location.line());
+    let first_error =
+        no_break_space(text, line).unwrap_or_else(|| LineMessage { line, message: message_of(&error) });
+    Err(ValidationErrors(by_line(vec![first_error])))
 }
 
-/// The first [`MAX_ERRORS`] of `remarks` in the order of their lines, as `line N: what` each.
-fn by_line(mut remarks: Vec<(u64, String)>) -> Vec<String> {
-    remarks.sort();
-    remarks.iter().take(MAX_ERRORS).map(|(line, what)| format!("line {line}: {}", one_line(what))).collect()
+/// The first [`MAX_ERRORS`] of `messages` in the order of their lines, each as `line N: message`.
+fn by_line(mut messages: Vec<LineMessage>) -> Vec<String> {
+    messages.sort();
+    let reported = messages.iter().take(MAX_ERRORS);
+    reported.map(|LineMessage { line, message }| format!("line {line}: {}", one_line(message))).collect()
 }
 
 /// The parser's options for a policy, which may have more values and aliases than a configuration.
@@ -260,56 +267,56 @@ pub(super) fn options() -> Options {
     options
 }
 
-fn line<T>(value: &Spanned<T>) -> u64 {
+fn line_of<T>(value: &Spanned<T>) -> u64 {
     value.referenced.line()
 }
 
-/// A warning if an entry of `earlier` already matches all that one of `methods` does.
-fn shadowed<T>(earlier: &Rules<T>, methods: &Scope, line: fn(&T) -> u64) -> Option<String> {
+/// A warning if an entry of `earlier` already covers one of the globs in `methods`.
+fn shadowing_warning<T>(earlier: &Rules<T>, methods: &Scope, line_of_entry: fn(&T) -> u64) -> Option<String> {
     methods.globs().iter().find_map(|glob| {
-        let first = line(earlier.covering(glob)?);
+        let first = line_of_entry(earlier.covering(glob)?);
         Some(format!("this entry never applies to {glob}, because the one in line {first} matches first"))
     })
 }
 
 /// What a policy decides about the subject of a test.
-struct Decided {
+struct TestDecision {
     allowed: bool,
     /// The line of the test.
     line: u64,
     /// The decision and its cause, in words.
-    why: String,
+    explanation: String,
 }
 
-/// Builds a document from its entries, and collects their mistakes.
+/// Builds a document from its entries, and collects their errors.
 #[derive(Default)]
 struct Reader {
     document: Document,
-    mistakes: Vec<(u64, String)>,
+    errors: Vec<LineMessage>,
 }
 
-/// The values that several kinds of entries have. Each function notes a mistake if its value is invalid.
+/// The values that several kinds of entries have. Each function records an error if its value is invalid.
 impl Reader {
     fn finish(self) -> Result<Document, ValidationErrors> {
-        if self.mistakes.is_empty() {
-            Ok(self.document)
-        } else {
-            Err(ValidationErrors(by_line(self.mistakes)))
-        }
+        if self.errors.is_empty() { Ok(self.document) } else { Err(ValidationErrors(by_line(self.errors))) }
     }
 
-    /// Records a mistake that quotes `text`.
-    fn refuse(&mut self, text: &Text, why: impl fmt::Display) {
-        let shown: String = text.value.chars().take(100).collect();
-        self.mistakes.push((line(text), format!("{shown:?}: {why}")));
+    fn add_error(&mut self, line: u64, message: String) {
+        self.errors.push(LineMessage { line, message });
     }
 
-    /// The `value` that was read from `text`, unless that has failed.
+    /// Records an error that quotes `text`.
+    fn refuse(&mut self, text: &Text, reason: impl fmt::Display) {
+        let excerpt: String = text.value.chars().take(100).collect();
+        self.add_error(line_of(text), format!("{excerpt:?}: {reason}"));
+    }
+
+    /// The `value` that was parsed from `text`. If parsing has failed, records the error and returns `None`.
     fn checked<T>(&mut self, text: &Text, value: Result<T, impl fmt::Display>) -> Option<T> {
         match value {
             Ok(value) => Some(value),
-            Err(why) => {
-                self.refuse(text, why);
+            Err(reason) => {
+                self.refuse(text, reason);
                 None
             }
         }
@@ -319,54 +326,55 @@ impl Reader {
         self.checked(text, text.value.parse::<T>())
     }
 
-    /// Whether `text` is the word `yes`; the only other that is valid is `no`.
-    fn is(&mut self, text: &Text, yes: &str, no: &str) -> bool {
-        let word = text.value.to_ascii_lowercase();
-        if word != yes && word != no {
-            self.refuse(text, format!("expected {no} or {yes}"));
+    /// Whether `text` is `first`, in any case. Records an error unless `text` is `first` or `second`.
+    fn is_first_choice(&mut self, text: &Text, first: &str, second: &str) -> bool {
+        let choice = text.value.to_ascii_lowercase();
+        if choice != first && choice != second {
+            self.refuse(text, format!("expected {second} or {first}"));
         }
-        word == yes
+        choice == first
     }
 
+    /// Reads names and patterns of nodes. Invalid items are left out.
     fn nodes(&mut self, texts: &[Text]) -> Vec<NameGlob> {
         let mut globs = Vec::new();
         for text in texts {
-            // A name that no node can have would silently match none.
-            if let Err(why) = text.value.replace('*', "x").parse::<NodeId>() {
-                self.refuse(text, why);
+            // A name that no node can have would silently match no node. `x` stands in for the wildcard in this check.
+            if let Err(reason) = text.value.replace('*', "x").parse::<NodeId>() {
+                self.refuse(text, reason);
                 continue;
             }
             let Some(glob) = self.parsed::<NameGlob>(text) else { continue };
-            self.document.mentions.push((line(text), Mention::Nodes(glob.clone())));
+            self.document.mentions.push((line_of(text), Mention::Nodes(glob.clone())));
             globs.push(glob);
         }
         globs
     }
 
+    /// Reads globs of methods, which must not name the nodes' own services.
     fn methods(&mut self, texts: &Spanned<Vec<String>>) -> Option<Scope> {
-        let at = line(texts);
+        let line = line_of(texts);
         for text in &texts.value {
             if let Some((service, _)) = text.split_once('/')
                 && is_reserved(service)
             {
-                self.refuse_reserved(at, text);
+                self.refuse_reserved(line, text);
                 return None;
             }
         }
         let scope = match Scope::parse(&texts.value) {
             Ok(scope) => scope,
             Err(error) => {
-                self.mistakes.push((at, error.to_string()));
+                self.add_error(line, error.to_string());
                 return None;
             }
         };
-        self.document.mentions.extend(texts.value.iter().map(|glob| (at, Mention::Methods(glob.clone()))));
+        self.document.mentions.extend(texts.value.iter().map(|glob| (line, Mention::Methods(glob.clone()))));
         Some(scope)
     }
 
-    fn refuse_reserved(&mut self, at: u64, name: &str) {
-        self.mistakes
-            .push((at, format!("{name:?} belongs to the nodes; a policy covers user services only")));
+    fn refuse_reserved(&mut self, line: u64, name: &str) {
+        self.add_error(line, format!("{name:?} belongs to the nodes; a policy covers user services only"));
     }
 
     /// Reads a caller of a rule or a test. A workload must be declared and written as `workload:NAME`, and a user id is refused.
@@ -375,29 +383,29 @@ impl Reader {
             self.refuse(text, "write a workload as workload:NAME");
             return None;
         }
-        let who: Allow = self.parsed(text)?;
-        if let Some(name) = who.workload() {
-            if let Some(why) = undeclared_workload(name, &self.document.policy) {
-                self.refuse(text, why);
+        let caller_entry: Allow = self.parsed(text)?;
+        if let Some(name) = caller_entry.workload() {
+            if let Some(reason) = undeclared_workload(name, &self.document.policy) {
+                self.refuse(text, reason);
                 return None;
             }
-        } else if matches!(who, Allow::User(_)) {
+        } else if matches!(caller_entry, Allow::User(_)) {
             self.refuse(text, "a user id differs from host to host; declare a workload");
             return None;
-        } else if let Allow::Subject(subject) = &who {
-            self.document.mentions.push((line(text), Mention::Subject(subject.to_string())));
+        } else if let Allow::Subject(subject) = &caller_entry {
+            self.document.mentions.push((line_of(text), Mention::Subject(subject.to_string())));
         }
-        Some(who)
+        Some(caller_entry)
     }
 }
 
 /// The entries of `workloads`, `access` and `providers`.
 impl Reader {
     fn workload(&mut self, name: &str, entry: WorkloadEntry) {
-        let at = entry.user.as_ref().map_or(line(&entry.nodes), line);
+        let line = entry.user.as_ref().map_or(line_of(&entry.nodes), line_of);
         let nodes = self.nodes(&entry.nodes.value);
         if entry.nodes.value.is_empty() {
-            self.mistakes.push((at, format!("workload {name:?} needs nodes")));
+            self.add_error(line, format!("workload {name:?} needs nodes"));
         }
         if let Some(user) = &entry.user {
             self.check_user(name, user, &nodes);
@@ -406,107 +414,112 @@ impl Reader {
         let user = entry.user.map(|user| user.value).unwrap_or_default();
         let workload = match name.parse() {
             Ok(name) => Workload { name, nodes, user, interface },
-            Err(why) => return self.mistakes.push((at, format!("{name:?} is no name of a workload: {why}"))),
+            Err(reason) => {
+                return self.add_error(line, format!("{name:?} is no name of a workload: {reason}"));
+            }
         };
         if let Some(text) = &entry.interface {
-            self.check_interface(name, &workload, line(text));
+            self.check_interface(name, &workload, line_of(text));
         }
-        self.document.record_shared_user(&workload, at);
+        self.document.record_shared_user(&workload, line);
         self.document.policy.workloads.insert(name.into(), workload);
     }
 
-    /// The `user` of the workload `name` is a Unix user, whom no other workload has on all nodes of one of its patterns. Patterns
-    /// that only cross are no mistake here, because stored policies have them.
+    /// Checks that `user` can be a Unix user, and that no other workload has that user on a pattern that covers, or is covered
+    /// by, one of `nodes`. Patterns that only intersect are no error here, because stored policies have them.
     fn check_user(&mut self, name: &str, user: &Text, nodes: &[NameGlob]) {
-        let at = line(user);
+        let line = line_of(user);
         let user = &user.value;
         if user.is_empty() || user.contains(|c: char| c.is_whitespace() || c == ':') {
-            let why = format!("workload {name:?} needs the name or id of a Unix user, or no `user`");
-            self.mistakes.push((at, why));
+            let reason = format!("workload {name:?} needs the name or id of a Unix user, or no `user`");
+            self.add_error(line, reason);
         }
         for (other_name, other) in &self.document.policy.workloads {
-            if other.user == *user && overlap(&other.nodes, nodes) {
-                let why = format!("workloads {name} and {other_name} have the same user on the same nodes");
-                self.mistakes.push((at, why));
+            if other.user == *user && either_covers_other(&other.nodes, nodes) {
+                let reason =
+                    format!("workloads {name} and {other_name} have the same user on the same nodes");
+                self.add_error(line, reason);
                 break;
             }
         }
-        self.document.mentions.push((at, Mention::User(user.clone())));
+        self.document.mentions.push((line, Mention::User(user.clone())));
     }
 
-    /// No other workload has the interface of `workload` on any of its nodes.
-    fn check_interface(&mut self, name: &str, workload: &Workload, at: u64) {
+    /// Checks that no other workload has the interface of `workload` on any of its nodes.
+    fn check_interface(&mut self, name: &str, workload: &Workload, line: u64) {
         let Some(interface) = &workload.interface else { return };
         let mut others = self.document.policy.workloads.values();
         if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
-            let why =
+            let reason =
                 format!("workloads {name} and {} have the same interface on the same nodes", other.name);
-            self.mistakes.push((at, why));
+            self.add_error(line, reason);
         }
-        self.document.mentions.push((at, Mention::Interface(interface.clone())));
+        self.document.mentions.push((line, Mention::Interface(interface.clone())));
     }
 
     fn rule(&mut self, entry: &RuleEntry) {
-        let at = line(&entry.methods);
+        let line = line_of(&entry.methods);
         let allow = entry.allow.iter().filter_map(|text| self.caller(text)).collect();
         let via = entry.via.as_deref().map(|via| self.nodes(via));
         let Some(methods) = self.methods(&entry.methods) else { return };
-        if let Some(warning) = shadowed(&self.document.policy.access, &methods, |rule| rule.line) {
-            self.document.shadowed.push((at, warning));
+        if let Some(warning) = shadowing_warning(&self.document.policy.access, &methods, |rule| rule.line) {
+            self.document.shadowed.push(LineMessage { line, message: warning });
         }
-        self.document.policy.access.push(&methods, Rule { line: at, allow, via });
+        self.document.policy.access.push(&methods, Rule { line, allow, via });
     }
 
     fn providers(&mut self, entry: &ProvidersEntry) {
-        let at = line(&entry.services);
+        let line = line_of(&entry.services);
         let nodes = self.nodes(&entry.nodes);
         let names = &entry.services.value;
-        let globs: Vec<String> = names.iter().filter_map(|name| self.methods_of_service(name, at)).collect();
+        let globs: Vec<String> =
+            names.iter().filter_map(|name| self.methods_of_service(name, line)).collect();
         let Ok(services) = Scope::parse(&globs) else {
             let are_names_valid = globs.len() == names.len();
             if are_names_valid {
-                let why = format!("an entry names 1 to {} services", p2p_types::scope::MAX_GLOBS);
-                self.mistakes.push((at, why));
+                let reason = format!("an entry names 1 to {} services", p2p_types::scope::MAX_GLOBS);
+                self.add_error(line, reason);
             }
             return;
         };
-        if let Some(warning) = shadowed(&self.document.policy.providers, &services, |entry| entry.line) {
-            self.document.shadowed.push((at, warning));
+        if let Some(warning) =
+            shadowing_warning(&self.document.policy.providers, &services, |entry| entry.line)
+        {
+            self.document.shadowed.push(LineMessage { line, message: warning });
         }
-        self.document.policy.providers.push(&services, Providers { line: at, nodes });
+        self.document.policy.providers.push(&services, Providers { line, nodes });
     }
 
     /// The glob for all methods of a service, of a package, or of `*`.
-    fn methods_of_service(&mut self, text: &str, at: u64) -> Option<String> {
+    fn methods_of_service(&mut self, text: &str, line: u64) -> Option<String> {
         if text == "*" {
             return Some(text.to_owned());
         }
         let Ok(name) = ServiceName::or_pattern(text) else {
-            self.mistakes
-                .push((at, format!("{text:?}: write a service (shop.Orders), a package (shop.*) or *")));
+            self.add_error(line, format!("{text:?}: write a service (shop.Orders), a package (shop.*) or *"));
             return None;
         };
         if name.is_reserved() {
-            self.refuse_reserved(at, text);
+            self.refuse_reserved(line, text);
             return None;
         }
-        self.document.mentions.push((at, Mention::Services(text.to_owned())));
+        self.document.mentions.push((line, Mention::Services(text.to_owned())));
         Some(if name.package_pattern().is_some() { text.to_owned() } else { format!("{name}/*") })
     }
 }
 
 /// Whether a glob of one list covers a glob of the other.
-fn overlap(one: &[NameGlob], other: &[NameGlob]) -> bool {
+fn either_covers_other(one: &[NameGlob], other: &[NameGlob]) -> bool {
     one.iter().any(|a| other.iter().any(|b| a.covers(b) || b.covers(a)))
 }
 
 /// The entries of `routes`.
 impl Reader {
     fn route(&mut self, entry: RouteEntry) {
-        let at = line(&entry.methods);
+        let line = line_of(&entry.methods);
         let route = Route {
-            line: at,
-            split: self.split(entry.split, at),
+            line,
+            split: self.split(entry.split, line),
             timeout: entry.timeout.and_then(|text| self.timeout(&text)),
             idempotent: entry.idempotent,
             hash_on: entry.hash_on.and_then(|text| self.hash_key(&text)),
@@ -514,33 +527,33 @@ impl Reader {
             long_poll: entry.long_poll,
         };
         let Some(methods) = self.methods(&entry.methods) else { return };
-        if let Some(warning) = shadowed(&self.document.policy.routes, &methods, |route| route.line) {
-            self.document.shadowed.push((at, warning));
+        if let Some(warning) = shadowing_warning(&self.document.policy.routes, &methods, |route| route.line) {
+            self.document.shadowed.push(LineMessage { line, message: warning });
         }
         for subset in route.split.iter().filter(|subset| subset.weight > 0) {
-            self.document.mentions.push((at, Mention::Labels(methods.clone(), subset.labels.clone())));
+            self.document.mentions.push((line, Mention::Labels(methods.clone(), subset.labels.clone())));
         }
         self.document.policy.routes.push(&methods, route);
         self.document.routed.push(methods);
     }
 
-    /// The subsets of the route in line `at`. They are judged together only if each is valid.
-    fn split(&mut self, entries: Vec<SubsetEntry>, at: u64) -> Vec<Subset> {
-        let mistakes_before = self.mistakes.len();
+    /// The subsets of the route at `line`. The split as a whole is checked only if each subset is valid.
+    fn split(&mut self, entries: Vec<SubsetEntry>, line: u64) -> Vec<Subset> {
+        let errors_before = self.errors.len();
         let split: Vec<Subset> = entries.into_iter().filter_map(|entry| self.subset(entry)).collect();
-        if self.mistakes.len() == mistakes_before && !is_valid_split(&split) {
-            let why = format!(
+        if self.errors.len() == errors_before && !is_valid_split(&split) {
+            let reason = format!(
                 "a split has up to {MAX_SUBSETS} subsets with different labels, and a weight above 0"
             );
-            self.mistakes.push((at, why));
+            self.add_error(line, reason);
         }
         split
     }
 
     fn subset(&mut self, entry: SubsetEntry) -> Option<Subset> {
-        // A label that no instance can have would silently match none.
-        if let Err(why) = super::Labels::try_from(entry.labels.value.clone()) {
-            self.mistakes.push((line(&entry.labels), why.to_string()));
+        // A label that no instance can have would silently match no instance.
+        if let Err(reason) = super::Labels::try_from(entry.labels.value.clone()) {
+            self.add_error(line_of(&entry.labels), reason.to_string());
         }
         let Ok(weight) = entry.weight.value.parse() else {
             self.refuse(&entry.weight, "expected a whole number as the weight");
@@ -567,9 +580,10 @@ impl Reader {
         let name = text.value.to_ascii_lowercase();
         let is_key = !name.is_empty()
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        // Nodes remove or rewrite these on the way.
-        let is_of_nodes = name.starts_with("p2p-") || name.starts_with("grpc-") || name == "authorization";
-        if name == Route::ENTRY_NODE || (is_key && !is_of_nodes) {
+        // Nodes remove or rewrite these keys on the way.
+        let is_reserved_key =
+            name.starts_with("p2p-") || name.starts_with("grpc-") || name == "authorization";
+        if name == Route::ENTRY_NODE || (is_key && !is_reserved_key) {
             return Some(name);
         }
         self.refuse(text, "expected a metadata key of your own, such as x-user-id, or p2p-entry-node");
@@ -592,9 +606,10 @@ fn is_valid_split(split: &[Subset]) -> bool {
 
 /// The entries of `tests`.
 impl Reader {
+    /// Runs one test, and records an error if the policy decides otherwise than the test expects.
     fn test(&mut self, entry: &TestEntry) {
-        let expects_allowed = self.is(&entry.expect, "allow", "deny");
-        let decided = match entry {
+        let expects_allowed = self.is_first_choice(&entry.expect, "allow", "deny");
+        let decision = match entry {
             TestEntry { from: Some(from), method: Some(method), node: None, provides: None, .. } => {
                 self.test_call(from, method, expects_allowed)
             }
@@ -602,66 +617,74 @@ impl Reader {
                 self.test_provider(node, service)
             }
             _ => {
-                let why = "a test has `from` and `method`, or `node` and `provides`";
-                return self.mistakes.push((line(&entry.expect), why.to_owned()));
+                let reason = "a test has `from` and `method`, or `node` and `provides`";
+                return self.add_error(line_of(&entry.expect), reason.to_owned());
             }
         };
-        if let Some(decided) = decided
-            && decided.allowed != expects_allowed
+        if let Some(decision) = decision
+            && decision.allowed != expects_allowed
         {
-            self.mistakes.push((decided.line, format!("this test fails: {}", decided.why)));
+            self.add_error(decision.line, format!("this test fails: {}", decision.explanation));
         }
     }
 
     /// Decides whether the call is allowed when the policy is enforced, whatever its `mode` is now.
-    fn test_call(&mut self, from: &Text, method: &Text, expects_allowed: bool) -> Option<Decided> {
-        // Both are read first, so that both mistakes are reported.
-        let who = self.caller(from);
+    fn test_call(&mut self, from: &Text, method: &Text, expects_allowed: bool) -> Option<TestDecision> {
+        // Both are read first, so that both errors are reported.
+        let caller_entry = self.caller(from);
         let path = self.parsed::<MethodPath>(method);
-        let (Some(who), Some(path)) = (who, path) else { return None };
+        let (Some(caller_entry), Some(path)) = (caller_entry, path) else { return None };
         if path.is_reserved() {
             self.refuse(method, "a policy covers user services only");
             return None;
         }
-        self.document.mentions.push((line(method), Mention::Methods(path.to_string())));
+        self.document.mentions.push((line_of(method), Mention::Methods(path.to_string())));
         let policy = &mut self.document.policy;
         let cluster = policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
+        // Audit mode allows every call, so it is turned off for this decision.
         let audit = std::mem::take(&mut policy.audit);
-        let decision = as_caller(&who, &cluster, |caller| policy.decide_typical(caller, path.as_str()));
+        let decision =
+            as_caller(&caller_entry, &cluster, |caller| policy.decide_typical(caller, path.as_str()));
         policy.audit = audit;
         // No default admits a workload at a listener for TCP or HTTP.
-        let at_listener = if who.workload().is_some() { decision.without_defaults() } else { decision };
+        let at_listener =
+            if caller_entry.workload().is_some() { decision.without_defaults() } else { decision };
         let service = path.service();
         let has_listener = policy
             .listeners
             .iter()
             .any(|listener| listener.service.is_some() && listener.target() == service);
-        // The default still admits it on the node's socket, so a denial must hold there.
+        // The default still admits the workload on the node's socket, so a denial must hold there.
         let decision = if has_listener && expects_allowed { at_listener } else { decision };
         if decision.allowed && !at_listener.allowed {
-            self.document.mentions.push((line(from), Mention::AllowedByDefault(service.to_owned())));
+            self.document.mentions.push((line_of(from), Mention::AllowedByDefault(service.to_owned())));
         }
         let may = if decision.allowed { "may" } else { "may not" };
-        let reason = as_caller(&who, &cluster, |caller| decision.reason(caller));
-        let why = format!("{who} {may} call {path}: {reason}");
-        Some(Decided { allowed: decision.allowed, line: line(from), why })
+        let reason = as_caller(&caller_entry, &cluster, |caller| decision.reason(caller));
+        let explanation = format!("{caller_entry} {may} call {path}: {reason}");
+        Some(TestDecision { allowed: decision.allowed, line: line_of(from), explanation })
     }
 
     /// Decides whether `node` may provide `service`.
-    fn test_provider(&mut self, node: &Text, service: &Text) -> Option<Decided> {
+    fn test_provider(&mut self, node: &Text, service: &Text) -> Option<TestDecision> {
         let id = self.parsed::<NodeId>(node);
         let name = self.checked(service, ServiceName::or_pattern(&service.value));
         let (Some(id), Some(name)) = (id, name) else { return None };
+        // Only records the name, for the warning about unknown nodes.
         self.nodes(std::slice::from_ref(node));
-        self.document.mentions.push((line(service), Mention::Services(name.to_string())));
+        self.document.mentions.push((line_of(service), Mention::Services(name.to_string())));
         let policy = &self.document.policy;
         let allowed = policy.excludes(&id, name.as_str()).is_none();
         let may = if allowed { "may" } else { "may not" };
-        let by = match policy.providers_of(name.as_str()) {
+        let cause = match policy.providers_of(name.as_str()) {
             Some(entry) => format!("the entry in line {}", entry.line),
             None => "default".to_owned(),
         };
-        Some(Decided { allowed, line: line(node), why: format!("{id} {may} provide {name}, by {by}") })
+        Some(TestDecision {
+            allowed,
+            line: line_of(node),
+            explanation: format!("{id} {may} provide {name}, by {cause}"),
+        })
     }
 }
 
@@ -761,11 +784,11 @@ mod tests {
             let failure = test(if expect == "deny" { "allow" } else { "deny" }).unwrap_err().to_string();
             assert!(failure.starts_with(&format!("line 4: this test fails: {node} may")), "{failure}");
         }
-        for (invalid, why) in
+        for (invalid, reason) in
             [("shop.Payments/*", "write a service"), ("p2p.*", "belongs to the nodes"), ("", "1 to 64")]
         {
-            let mistakes = check(&format!("providers: [{{services: [{invalid}], nodes: [a]}}]")).unwrap_err();
-            assert!(mistakes.to_string().contains(why), "{mistakes}");
+            let errors = check(&format!("providers: [{{services: [{invalid}], nodes: [a]}}]")).unwrap_err();
+            assert!(errors.to_string().contains(reason), "{errors}");
         }
     }
 
@@ -786,7 +809,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_line_and_cause() {
+    fn errors_name_their_line_and_cause() {
         for (right, invalid, expected) in [
             ("mode: enforce", "mode: enforced", "line 1: \"enforced\": expected enforce or audit"),
             ("default: deny", "defualt: deny", "line 2: unknown field `defualt`"),
@@ -821,21 +844,21 @@ mod tests {
                 "line 16: this test fails: workload:orders may call shop.Stock/Get: the rule in line 6",
             ),
         ] {
-            let mistakes = check(&EXAMPLE.replacen(right, invalid, 1)).unwrap_err().to_string();
-            assert!(mistakes.starts_with(expected), "{invalid}: {mistakes}");
+            let errors = check(&EXAMPLE.replacen(right, invalid, 1)).unwrap_err().to_string();
+            assert!(errors.starts_with(expected), "{invalid}: {errors}");
         }
         assert_eq!(parse("mode: a\ndefault: b").unwrap_err().0.len(), 2);
         assert!(parse(&"#".repeat(MAX_POLICY_BYTES + 1)).unwrap_err().to_string().contains("256 KiB"));
     }
 
     #[test]
-    fn a_denial_at_the_listener_alone_fails_the_test() {
+    fn a_denial_only_at_the_listener_fails_the_test() {
         let policy = "workloads: {app: {nodes: [w1]}}\n\
                       listeners: [{service: db, protocol: tcp, listen: 15432, nodes: [w1]}]\n\
                       tests: [{from: 'workload:app', method: db/Connect, expect: deny}]\n";
         assert!(check(policy).is_ok());
-        let mistakes = check(&format!("{policy}default: allow")).unwrap_err().to_string();
-        assert!(mistakes.contains("this test fails: workload:app may call db/Connect"), "{mistakes}");
+        let errors = check(&format!("{policy}default: allow")).unwrap_err().to_string();
+        assert!(errors.contains("this test fails: workload:app may call db/Connect"), "{errors}");
     }
 
     #[test]
@@ -847,44 +870,44 @@ mod tests {
         for (interface, nodes) in [("br-sho", "web-1"), ("br-shop", "db-*")] {
             assert!(both(interface, nodes).is_ok(), "{interface}");
         }
-        for (interface, nodes, why) in [
+        for (interface, nodes, reason) in [
             ("br-shop-db", "web-1", "the same interface"),
             ("br-*", "*-1", "the same interface"),
             ("'*'", "db-1", "the name of a bridge"),
             ("", "db-1", "a value is missing"),
         ] {
-            let mistakes = both(interface, nodes).unwrap_err().to_string();
-            assert!(mistakes.contains(why), "{interface}: {mistakes}");
+            let errors = both(interface, nodes).unwrap_err().to_string();
+            assert!(errors.contains(reason), "{interface}: {errors}");
         }
         assert!(both("br-0123456789ab", "db-1").unwrap().warnings(None)[0].contains("bridge.name"));
     }
 
     #[test]
-    fn a_workload_that_cannot_be_told_apart_is_refused() {
-        for (workloads, why) in [
+    fn an_indistinguishable_workload_is_refused() {
+        for (workloads, reason) in [
             ("a: {nodes: []}", "workload \"a\" needs nodes"),
             ("a: {nodes: [web], user: 'x y'}", "needs the name or id of a Unix user"),
             ("a: {nodes: [web], user: 'uid:7'}", "needs the name or id of a Unix user"),
             ("a: {nodes: ['web-*'], user: x}, b: {nodes: [web-1], user: x}", "b and a have the same user"),
             ("'a b': {nodes: [web]}", "is no name of a workload"),
         ] {
-            let mistakes = parse(&format!("workloads: {{{workloads}}}")).unwrap_err().0;
-            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{workloads}: {mistakes:?}");
+            let errors = parse(&format!("workloads: {{{workloads}}}")).unwrap_err().0;
+            assert!(errors.len() == 1 && errors[0].contains(reason), "{workloads}: {errors:?}");
         }
         assert!(parse("workloads: {a: {nodes: [web], user: x}, b: {nodes: [db], user: x}}").is_ok());
     }
 
     #[test]
-    fn a_wrong_key_of_a_route_is_one_mistake() {
-        for (key, why) in [
+    fn a_wrong_key_of_a_route_is_one_error() {
+        for (key, reason) in [
             ("timeout: 0s", "expected a timeout above 0"),
             ("hash_on: grpc-timeout", "a metadata key of your own"),
             ("hash_on: 'x y'", "a metadata key of your own"),
             ("split: [{labels: {a: b}, weight: 0}]", "a split has up to"),
             ("split: [{labels: {a: b}, weight: 0}, {labels: {a: c}, weight: x}]", "a whole number"),
         ] {
-            let mistakes = parse(&format!("routes: [{{methods: [a.*], {key}}}]")).unwrap_err().0;
-            assert!(mistakes.len() == 1 && mistakes[0].contains(why), "{key}: {mistakes:?}");
+            let errors = parse(&format!("routes: [{{methods: [a.*], {key}}}]")).unwrap_err().0;
+            assert!(errors.len() == 1 && errors[0].contains(reason), "{key}: {errors:?}");
         }
     }
 

@@ -1,32 +1,39 @@
 //! The services that a policy grants without saying which nodes may provide them. Any node could take their calls.
 
 use super::by_line;
+use crate::lines::LineMessage;
 use p2p_policy::{Allow, Policy, Rule};
 use p2p_types::ServiceName;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A place where a policy names a service or package.
-struct Naming<'a> {
+/// An entry of a policy that names a service or package.
+struct ServiceReference<'a> {
     service: ServiceName,
     line: u64,
-    /// The methods and their rule; `None` for a listener.
-    grant: Option<(String, &'a Rule)>,
+    /// `None` if a listener names the service.
+    grant: Option<AccessGrant<'a>>,
 }
 
-impl Naming<'_> {
-    /// Whether its rule only keeps callers of the wider rule that decided its methods in `before`. `policy disallow` writes
-    /// such rules.
+/// Methods, and the rule of `access` that decides who may call them.
+struct AccessGrant<'a> {
+    methods: String,
+    rule: &'a Rule,
+}
+
+impl ServiceReference<'_> {
+    /// Whether the rule lists only callers that the policy `before` already allowed for the same methods. `policy disallow`
+    /// writes such rules.
     fn only_narrows(&self, before: &Policy) -> bool {
-        let Some((methods, rule)) = &self.grant else { return false };
+        let Some(AccessGrant { methods, rule }) = &self.grant else { return false };
         let Some(wider) = before.access.find(methods) else { return false };
-        rule.allow.iter().all(|who| wider.allow.contains(who))
+        rule.allow.iter().all(|caller| wider.allow.contains(caller))
     }
 }
 
-/// The names in `listeners`, and in the rules that list a caller. `*` is no name.
-fn namings(policy: &Policy) -> Vec<Naming<'_>> {
+/// The services and packages that `listeners` name, or rules that list a caller. The glob `*` names no service.
+fn references(policy: &Policy) -> Vec<ServiceReference<'_>> {
     let others = Allow::others_by_default();
-    let mut namings = Vec::new();
+    let mut references = Vec::new();
     for name in policy.access.names() {
         let (service, methods) = match name.split_once('/') {
             Some((service, _)) => (service, name.clone()),
@@ -34,42 +41,47 @@ fn namings(policy: &Policy) -> Vec<Naming<'_>> {
         };
         if let Ok(service) = ServiceName::or_pattern(service)
             && let Some(rule) = policy.access.find(&methods)
-            && rule.allow.iter().any(|who| *who != others)
+            && rule.allow.iter().any(|caller| *caller != others)
         {
-            namings.push(Naming { service, line: rule.line, grant: Some((methods, rule)) });
+            references.push(ServiceReference {
+                service,
+                line: rule.line,
+                grant: Some(AccessGrant { methods, rule }),
+            });
         }
     }
     for listener in &policy.listeners {
         if listener.service.is_some()
             && let Ok(service) = listener.target().parse()
         {
-            namings.push(Naming { service, line: listener.line, grant: None });
+            references.push(ServiceReference { service, line: listener.line, grant: None });
         }
     }
-    namings
+    references
 }
 
-/// The services and packages that `policy` names, and that no entry of `providers` covers, each with a line that names it.
+/// The services and packages that `policy` names, and that no entry of `providers` covers, each with a line that names the
+/// service.
 pub fn uncovered(policy: &Policy) -> BTreeMap<ServiceName, u64> {
-    let mut found = BTreeMap::new();
-    for Naming { service, line, .. } in namings(policy) {
+    let mut lines_by_service = BTreeMap::new();
+    for ServiceReference { service, line, .. } in references(policy) {
         if policy.providers_of(service.as_str()).is_none() {
-            found.entry(service).or_insert(line);
+            lines_by_service.entry(service).or_insert(line);
         }
     }
-    found
+    lines_by_service
 }
 
-/// The services and packages for which `policy` needs an entry to replace `before`: the [`uncovered`] ones that it newly names.
-/// A package stands for the names within it.
+/// The services and packages that need an entry of `providers` before `policy` may replace `before`: the [`uncovered`] names that
+/// `policy` adds. A package stands for the names within it.
 pub fn required(policy: &Policy, before: &Policy) -> Vec<ServiceName> {
     let mut named = BTreeSet::new();
-    for naming in namings(policy) {
-        if policy.providers_of(naming.service.as_str()).is_none() && !naming.only_narrows(before) {
-            named.insert(naming.service);
+    for reference in references(policy) {
+        if policy.providers_of(reference.service.as_str()).is_none() && !reference.only_narrows(before) {
+            named.insert(reference.service);
         }
     }
-    for earlier in namings(before) {
+    for earlier in references(before) {
         named.remove(&earlier.service);
     }
     let mut required: Vec<ServiceName> = Vec::new();
@@ -82,12 +94,12 @@ pub fn required(policy: &Policy, before: &Policy) -> Vec<ServiceName> {
     required
 }
 
-/// A warning for each [`uncovered`] name, as `line N: what`. If the policy `before` is known, only for the names that lose their
-/// entry.
+/// A warning for each [`uncovered`] name, as `line N: message`. If the policy `before` is known, only for the names that lose
+/// their entry.
 pub fn warnings(policy: &Policy, before: Option<&Policy>) -> Vec<String> {
-    let mut remarks = Vec::new();
+    let mut messages = Vec::new();
     for (service, line) in uncovered(policy) {
-        let what = match before {
+        let message = match before {
             None => format!(
                 "no entry of `providers` covers {service}, so any node may take its calls; a cluster refuses that, unless \
                  its policy already names {service}"
@@ -97,9 +109,9 @@ pub fn warnings(policy: &Policy, before: Option<&Policy>) -> Vec<String> {
             }
             Some(_) => continue,
         };
-        remarks.push((line, what));
+        messages.push(LineMessage { line, message });
     }
-    by_line(remarks)
+    by_line(messages)
 }
 
 /// Whether a member that publishes the names `published` offers `service`, or a part of it. Both sides may be patterns.
@@ -165,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_on_either_side_counts_as_announcing() {
+    fn a_pattern_on_either_side_announces_the_service() {
         for (published, service, expected) in [
             ("db", "db", true),
             ("db2", "db", false),

@@ -1,29 +1,31 @@
-//! Workloads with one Unix user on patterns of nodes that cross, such as `web-*` and `*-staging`. On a node that matches both,
-//! the user gets the rights of only one. A change may not add such a pair, but may keep one that the policy in force has.
+//! Workloads with one Unix user on patterns of nodes that intersect, such as `web-*` and `*-staging`. On a node that matches
+//! both, the user gets the rights of only one workload. A change may not add such a pair, but may keep a pair that the current
+//! policy has.
 
 use super::{Document, by_line};
+use crate::lines::LineMessage;
 use p2p_policy::{Policy, Workload};
 use p2p_types::NodeId;
 
-/// Two such workloads.
+/// Two workloads that have the same user, and whose patterns can match the same node.
 #[derive(Debug)]
 pub(super) struct SharedUser {
-    /// The line of the second one's user.
+    /// The line of the second workload's user.
     line: u64,
-    /// The first by name, which gets the user.
+    /// The workload whose name sorts first, which gets the user.
     first: NodeId,
     second: NodeId,
 }
 
 impl SharedUser {
-    /// Its line, and what is wrong.
-    pub(super) fn remark(&self) -> (u64, String) {
+    /// The warning or error about this pair.
+    pub(super) fn to_message(&self) -> LineMessage {
         let Self { line, first, second } = self;
-        let what = format!(
+        let message = format!(
             "workloads {first} and {second} have the same user, and a node can match the `nodes` of both; there the user \
              counts only as {first}. Give them different users, or patterns that no name matches twice"
         );
-        (*line, what)
+        LineMessage { line: *line, message }
     }
 }
 
@@ -44,24 +46,24 @@ impl Document {
         }
     }
 
-    /// The pairs of workloads that share a user, and did not in the policy `before`, as `line N: what` each.
+    /// The pairs of workloads that share a user, and did not in the policy `before`, each as `line N: message`.
     pub fn new_shared_users(&self, before: &Policy) -> Vec<String> {
-        let mut remarks = Vec::new();
+        let mut messages = Vec::new();
         for pair in &self.shared_users {
             if self.has_grown(&pair.first, before) || self.has_grown(&pair.second, before) {
-                remarks.push(pair.remark());
+                messages.push(pair.to_message());
             }
         }
-        by_line(remarks)
+        by_line(messages)
     }
 
     /// Whether the workload `name` is new, or has a user or nodes that it lacks in `before`.
     fn has_grown(&self, name: &NodeId, before: &Policy) -> bool {
-        let Some(now) = self.policy.workloads.get(name.as_str()) else { return false };
+        let Some(current) = self.policy.workloads.get(name.as_str()) else { return false };
         let Some(earlier) = before.workloads.get(name.as_str()) else { return true };
         let has_new_nodes =
-            now.nodes.iter().any(|glob| !earlier.nodes.iter().any(|known| known.covers(glob)));
-        now.user != earlier.user || has_new_nodes
+            current.nodes.iter().any(|glob| !earlier.nodes.iter().any(|known| known.covers(glob)));
+        current.user != earlier.user || has_new_nodes
     }
 }
 
@@ -77,11 +79,8 @@ mod tests {
 
     #[test]
     fn crossing_patterns_need_different_users() {
-        let mistakes = with("app", "*-staging").new_shared_users(&Policy::default());
-        assert!(
-            mistakes[0].starts_with("line 3: workloads shop and staging have the same user"),
-            "{mistakes:?}"
-        );
+        let errors = with("app", "*-staging").new_shared_users(&Policy::default());
+        assert!(errors[0].starts_with("line 3: workloads shop and staging have the same user"), "{errors:?}");
         for document in [with("other", "*-staging"), with("app", "stg-*")] {
             assert!(document.new_shared_users(&Policy::default()).is_empty());
             assert!(document.warnings(None).is_empty());
@@ -89,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_that_is_in_force_may_stay_or_shrink_and_is_warned_of() {
+    fn an_existing_pair_may_stay_or_shrink_and_gets_a_warning() {
         let stored = with("app", "*-staging");
         assert!(stored.warnings(None)[0].contains("counts only as shop"));
         for (nodes, is_refused) in [("*-staging", false), ("*-eu-staging", false), ("*ing", true)] {

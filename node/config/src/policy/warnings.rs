@@ -1,17 +1,18 @@
-//! What is valid in a policy, but probably not what its author meant.
+//! Warnings about entries of a policy that are valid, but probably not what the author meant.
 
 use super::{Document, SharedUser, by_line};
-use crate::declared::DEFAULT_PORTS;
+use crate::{declared::DEFAULT_PORTS, lines::LineMessage};
 use p2p_policy::{InterfaceGlob, Labels, NameGlob, Policy, Route};
 use p2p_types::{NodeId, Protocol, Scope, ServiceName, scope::MethodGlob, suggest::nearest};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The words for kinds of callers.
+/// The keywords for kinds of callers.
 const KEYWORDS: [&str; 5] = ["admin", "anonymous", "authenticated", "node", "token"];
-/// The maximum number of warnings that are looked for. Each may search all names, and only the first are shown.
+/// The maximum number of warnings that are looked for. Each warning may search all names, and only the first warnings are
+/// reported.
 const WARNINGS_MAX: usize = 100;
 
-/// A name in a document.
+/// A name that a document uses, and that may deserve a warning.
 #[derive(Debug)]
 pub(super) enum Mention {
     Methods(String),
@@ -29,14 +30,14 @@ pub(super) enum Mention {
     AllowedByDefault(String),
 }
 
-/// What a cluster has now.
+/// The members, services and users that a cluster has now.
 #[derive(Debug, Default)]
 pub struct Inventory {
-    /// Its members.
+    /// The members.
     pub nodes: Vec<NodeId>,
-    /// Its services and patterns.
+    /// The provided services and patterns.
     pub services: BTreeMap<ServiceName, Offered>,
-    /// The users of workloads, each with nodes of the workload that lack it.
+    /// The users of workloads, each with the workload's nodes on which that user does not exist.
     pub missing_users: BTreeMap<String, Vec<NodeId>>,
 }
 
@@ -45,25 +46,26 @@ pub struct Inventory {
 pub struct Offered {
     /// The methods in their schemas.
     pub methods: BTreeSet<String>,
-    /// Whether one has no schema, and so may serve any name.
+    /// Whether a provider has no schema, and so may serve any name.
     pub schemaless: bool,
     /// The labels of each instance, with those of its node.
     pub labels: BTreeSet<Labels>,
 }
 
 impl Document {
-    /// Its warnings, as `line N: what` each. With an `inventory`, also of names that the cluster lacks.
+    /// The document's warnings, each as `line N: message`. With an `inventory`, they include names that the cluster lacks.
     pub fn warnings(&self, inventory: Option<&Inventory>) -> Vec<String> {
-        let of_names = self
-            .mentions
-            .iter()
-            .filter_map(|(line, mention)| Some((*line, self.warning_of(mention, inventory)?)));
-        let routes = self.policy.routes.entries().iter().enumerate();
-        let of_routes = routes.filter_map(|(index, route)| Some((route.line, self.dropped_keys(index)?)));
-        let mut all: BTreeSet<_> = of_names.chain(of_routes).take(WARNINGS_MAX).collect();
-        all.extend(self.shadowed.iter().cloned());
-        all.extend(self.shared_users.iter().map(SharedUser::remark));
-        by_line(all.into_iter().collect())
+        let about_names = self.mentions.iter().filter_map(|(line, mention)| {
+            Some(LineMessage { line: *line, message: self.warning_of(mention, inventory)? })
+        });
+        let about_routes = self.policy.routes.entries().iter().enumerate().filter_map(|(index, route)| {
+            Some(LineMessage { line: route.line, message: self.dropped_keys(index)? })
+        });
+        // A set, because one line may mention the same name several times.
+        let mut warnings: BTreeSet<_> = about_names.chain(about_routes).take(WARNINGS_MAX).collect();
+        warnings.extend(self.shadowed.iter().cloned());
+        warnings.extend(self.shared_users.iter().map(SharedUser::to_message));
+        by_line(warnings.into_iter().collect())
     }
 
     fn warning_of(&self, mention: &Mention, inventory: Option<&Inventory>) -> Option<String> {
@@ -74,27 +76,29 @@ impl Document {
             },
             Mention::Services(name) => unknown_service(name, "", inventory),
             Mention::Subject(subject) => odd_subject(subject, &self.policy),
-            Mention::Interface(interface) => interface.objection().map(|why| format!("{interface}: {why}")),
+            Mention::Interface(interface) => {
+                interface.objection().map(|reason| format!("{interface}: {reason}"))
+            }
             Mention::Nodes(glob) => inventory?.unknown_nodes(glob),
             Mention::User(user) => inventory?.unknown_user(user),
             Mention::Labels(methods, labels) => inventory?.unknown_labels(methods, labels),
             Mention::Port(port) => unusual_port(*port),
-            Mention::Target(service, protocol) => inventory?.unfit_target(service, *protocol),
+            Mention::Target(service, protocol) => inventory?.mismatched_target(service, *protocol),
             Mention::AllowedByDefault(service) => inventory?.needs_rule(service),
         }
     }
 
-    /// A warning if the route at `index` lacks keys of the wider one that its methods would follow without it.
+    /// A warning if the route at `index` lacks keys of a later, wider route, which its methods would otherwise follow.
     fn dropped_keys(&self, index: usize) -> Option<String> {
-        let kept = keys_of(&self.policy.routes.entries()[index]);
+        let own_keys = keys_of(&self.policy.routes.entries()[index]);
         for glob in self.routed[index].globs() {
             let Some(wider) = self.wider_route_after(index, glob) else { continue };
-            let mut lost = keys_of(wider);
-            lost.retain(|key| !kept.contains(key));
-            if !lost.is_empty() {
+            let mut lost_keys = keys_of(wider);
+            lost_keys.retain(|key| !own_keys.contains(key));
+            if !lost_keys.is_empty() {
                 return Some(format!(
                     "{glob} loses {} of the route in line {}, because only the first matching route counts; set that here, too",
-                    lost.join(" and "),
+                    lost_keys.join(" and "),
                     wider.line
                 ));
             }
@@ -102,7 +106,7 @@ impl Document {
         None
     }
 
-    /// The first route after that at `index` which matches all that `glob` does, and more.
+    /// The first route after `index` that matches all methods of `glob`, and more.
     fn wider_route_after(&self, index: usize, glob: &MethodGlob) -> Option<&Route> {
         for (route, methods) in self.policy.routes.entries().iter().zip(&self.routed).skip(index + 1) {
             if methods.globs().iter().any(|other| other.covers(glob) && other != glob) {
@@ -119,17 +123,17 @@ pub(crate) fn odd_subject(subject: &str, policy: &Policy) -> Option<String> {
         return Some(format!("{subject} matches only that very subject; list each one, or write `token`"));
     }
     let lower = subject.to_ascii_lowercase();
-    let bare = lower.strip_prefix("workload:").or(lower.strip_prefix("workloads:")).unwrap_or(&lower);
-    let meant = if policy.workloads.contains_key(bare) {
-        format!("workload:{bare}")
+    let unprefixed = lower.strip_prefix("workload:").or(lower.strip_prefix("workloads:")).unwrap_or(&lower);
+    let suggestion = if policy.workloads.contains_key(unprefixed) {
+        format!("workload:{unprefixed}")
     } else {
-        let singular = bare.trim_end_matches('s');
-        KEYWORDS.into_iter().find(|word| *word == bare || *word == singular)?.to_owned()
+        let singular = unprefixed.trim_end_matches('s');
+        KEYWORDS.into_iter().find(|keyword| *keyword == unprefixed || *keyword == singular)?.to_owned()
     };
-    Some(format!("{subject} is the subject of a token; did you mean {meant}?"))
+    Some(format!("{subject} is the subject of a token; did you mean {suggestion}?"))
 }
 
-/// The mistake if no workload of `policy` is called `name`.
+/// The error if no workload of `policy` is called `name`.
 pub(crate) fn undeclared_workload(name: &str, policy: &Policy) -> Option<String> {
     if policy.workloads.contains_key(name) {
         return None;
@@ -154,6 +158,7 @@ fn keys_of(route: &Route) -> Vec<&'static str> {
     keys.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| key).collect()
 }
 
+/// A warning if nodes do not let the policy open `port` by default.
 fn unusual_port(port: u16) -> Option<String> {
     if DEFAULT_PORTS.contains(port) {
         return None;
@@ -164,8 +169,8 @@ fn unusual_port(port: u16) -> Option<String> {
     ))
 }
 
-fn did_you_mean(meant: Option<impl std::fmt::Display>) -> String {
-    meant.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default()
+fn did_you_mean(suggestion: Option<impl std::fmt::Display>) -> String {
+    suggestion.map(|suggestion| format!("; did you mean {suggestion}?")).unwrap_or_default()
 }
 
 /// A warning if `name`, which may be a pattern, has no provider, or is a service written as a package. All methods of a service
@@ -206,13 +211,13 @@ fn odd_verb(service: &str, method: &str, verbs: &BTreeSet<String>) -> Option<Str
         return None;
     }
     let upper = method.to_ascii_uppercase();
-    let meant = nearest(&upper, verbs.iter().map(String::as_str)).filter(|verb| *verb != method);
-    if upper == method && meant.is_none() {
+    let suggestion = nearest(&upper, verbs.iter().map(String::as_str)).filter(|verb| *verb != method);
+    if upper == method && suggestion.is_none() {
         return None;
     }
     Some(format!(
         "the methods of {service} are HTTP verbs, and {method} is no common one{}",
-        did_you_mean(meant)
+        did_you_mean(suggestion)
     ))
 }
 
@@ -222,7 +227,7 @@ fn label_texts(labels: &Labels) -> Vec<String> {
 }
 
 impl Offered {
-    /// TCP or HTTP, if it has the fixed methods of that protocol.
+    /// TCP or HTTP, if the service has the fixed methods of that protocol.
     fn raw_protocol(&self) -> Option<Protocol> {
         let is_spoken =
             |protocol: &Protocol| protocol.fixed_methods().is_some_and(|fixed| self.methods.iter().eq(fixed));
@@ -258,6 +263,7 @@ impl Inventory {
         nearest(name.as_str(), services).map(str::to_owned)
     }
 
+    /// A warning if `service` has no provider, or is known to lack `method`.
     fn unknown_method(&self, service: &str, method: &str) -> Option<String> {
         let Some(Offered { methods, schemaless, .. }) = self.services.get(service) else {
             return unknown_service(service, "", Some(self));
@@ -269,17 +275,17 @@ impl Inventory {
         if method == "*" || *schemaless || methods.is_empty() || methods.contains(method) {
             return None;
         }
-        let meant = nearest(method, methods.iter().map(String::as_str));
-        Some(format!("{service} has no method {method}{}", did_you_mean(meant)))
+        let suggestion = nearest(method, methods.iter().map(String::as_str));
+        Some(format!("{service} has no method {method}{}", did_you_mean(suggestion)))
     }
 
-    /// A warning if the `service` of a listener has no provider, or speaks another protocol than the listener's `own`.
-    fn unfit_target(&self, service: &str, own: Protocol) -> Option<String> {
+    /// A warning if the `service` of a listener has no provider, or speaks another protocol than `listener_protocol`.
+    fn mismatched_target(&self, service: &str, listener_protocol: Protocol) -> Option<String> {
         let Some(offered) = self.services.get(service) else {
             return unknown_service(service, "", Some(self));
         };
         match offered.raw_protocol() {
-            Some(spoken) if spoken == own => None,
+            Some(spoken) if spoken == listener_protocol => None,
             Some(spoken) => Some(format!("{service} speaks {0}; set `protocol: {0}`", spoken.as_str())),
             None => {
                 Some(format!("{service} speaks gRPC, so its listener has no `service` and no `protocol`"))
@@ -291,8 +297,8 @@ impl Inventory {
         if self.nodes.iter().any(|node| glob.matches(node.as_str())) {
             return None;
         }
-        let meant = nearest(&glob.to_string(), self.nodes.iter().map(NodeId::as_str));
-        Some(format!("no member is named {glob}{}", did_you_mean(meant)))
+        let suggestion = nearest(&glob.to_string(), self.nodes.iter().map(NodeId::as_str));
+        Some(format!("no member is named {glob}{}", did_you_mean(suggestion)))
     }
 
     fn unknown_user(&self, user: &str) -> Option<String> {
@@ -312,9 +318,10 @@ impl Inventory {
         instances
     }
 
+    /// A warning if no instance that may serve `methods` has all the `wanted` labels.
     fn unknown_labels(&self, methods: &Scope, wanted: &Labels) -> Option<String> {
         let instances = self.instances_of(methods);
-        // Without any instance, the service is what is missing.
+        // Without any instance, the service itself is missing, which gets another warning.
         if instances.is_empty() {
             return None;
         }
@@ -326,8 +333,8 @@ impl Inventory {
         let known: BTreeSet<String> = instances.into_iter().flat_map(label_texts).collect();
         let wanted = label_texts(wanted);
         let absent = wanted.iter().find(|label| !known.contains(*label));
-        let meant = absent.and_then(|label| nearest(label, known.iter().map(String::as_str)));
-        Some(format!("no instance has the labels {} now{}", wanted.join(", "), did_you_mean(meant)))
+        let suggestion = absent.and_then(|label| nearest(label, known.iter().map(String::as_str)));
+        Some(format!("no instance has the labels {} now{}", wanted.join(", "), did_you_mean(suggestion)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The form in which requests to register, and `service_state.json`, carry the settings of a service.
 //!
 //! Released programs read this form, so its fields never change. Every setting without a field of its own, which includes all
-//! future ones, is in `options`.
+//! future settings, is in `options`.
 
 use super::{HEALTH_INTERVAL, InvalidUpstream, UpstreamConfig, UpstreamTarget};
 use crate::{Labels, duration::MAX_DURATION};
@@ -120,7 +120,7 @@ impl EncodedSettings {
     ///
     /// # Errors
     ///
-    /// If a setting is unreadable without which calls could reach the wrong server, such as the namespace.
+    /// If an essential setting is unreadable, such as the namespace. Without such a setting, calls could reach the wrong server.
     pub fn decode(&self) -> Result<DecodedSettings, String> {
         let duration = |millis| Duration::from_millis(millis).min(MAX_DURATION);
         let mut entry = entry_at(&self.upstream).map_err(|error| error.to_string())?;
@@ -165,7 +165,7 @@ impl EncodedSettings {
 }
 
 impl UpstreamConfig {
-    /// The files of its client certificate, if it has one.
+    /// The files of the service's client certificate, if any.
     pub fn certificate_paths(&self) -> Option<CertificatePaths> {
         Some(CertificatePaths { cert: self.tls_cert.clone()?, key: self.tls_key.clone()? })
     }
@@ -181,13 +181,15 @@ fn entry_at(upstream: &str) -> Result<UpstreamConfig, InvalidUpstream> {
     Ok(UpstreamConfig { database, ..UpstreamConfig::at(address, protocol) })
 }
 
+/// Applies one entry of `options`.
 fn set_option(entry: &mut UpstreamConfig, key: &str, text: &str) -> Result<(), String> {
     if key == DATABASE {
         let unknown = || format!("this node does not know the database {text:?}; upgrade it");
         entry.database = Some(Database::of_scheme(text).ok_or_else(unknown)?);
         return Ok(());
     }
-    // A caller must not make the node read files of its host. Only `client_certificate` names some, and is authorized apart.
+    // A caller must not make the node read files of its host. Only `client_certificate` names files, and is authorized
+    // separately.
     let names_files = ["proto", "import_paths"].contains(&key);
     if names_files || OWN_FIELDS.contains(&key) {
         return Err(format!("{key} is not an option of a registration"));

@@ -5,11 +5,11 @@
 
 use super::{
     HEALTH_INTERVAL, HEALTH_TIMEOUT, HealthCheck, HealthHost, HealthUrl, InstanceName, SourceAddress,
-    TlsServerName, UpstreamAddress, UpstreamTarget, known_fields, parsed, show_protocol,
+    TlsServerName, UpstreamAddress, UpstreamTarget, known_fields, parsed, protocol_to_yaml,
 };
 use crate::{
     name::Labels,
-    setting::{InvalidValue, Setting, list, show_fields, show_list, text},
+    setting::{InvalidValue, Setting, fields_to_yaml, list, list_to_yaml, text},
 };
 use p2p_types::{Database, Protocol, ServiceName, namespace::Namespace};
 use serde_yaml::Value;
@@ -17,17 +17,17 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU32, path::PathBuf, str::FromS
 
 /// Maximum number of .proto files, and of import paths, in an entry.
 const MAX_PATHS: usize = 256;
-/// The keys that say which service an entry is. They are shown first.
+/// The keys that say which service an entry is. They are serialized first.
 const NAMING_KEYS: [&str; 3] = ["name", "instance", "namespace"];
-/// The keys that are shown even if they have their default.
-const ALWAYS_SHOWN: [&str; 3] = ["health", "health_interval", "labels"];
+/// The keys that are serialized even if they have their default.
+const ALWAYS_SERIALIZED: [&str; 3] = ["health", "health_interval", "labels"];
 
 /// Generates [`UpstreamConfig`] and `KEYS` from the table below.
 ///
-/// A row is `key: Type = default, read: function, show: function;`. `read` converts a YAML value to the type, and `show`
+/// A row is `key: Type = default, read: function, to_yaml: function;`. `read` converts a YAML value to the type, and `to_yaml`
 /// converts it back.
 macro_rules! settings {
-    ($($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, read: $read:expr, show: $show:expr;)+) => {
+    ($($(#[$doc:meta])+ $key:ident: $type:ty = $default:expr, read: $read:expr, to_yaml: $to_yaml:expr;)+) => {
         /// An entry of `services:`.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct UpstreamConfig {
@@ -57,9 +57,9 @@ macro_rules! settings {
             }
 
             /// All rows of the table, with their values in this entry.
-            fn rows(&self) -> Vec<Row> {
+            fn rows(&self) -> Vec<SettingRow> {
                 let defaults = Self::at(self.upstream.clone(), self.protocol);
-                vec![$(Row { key: stringify!($key), value: $show(&self.$key), is_default: self.$key == defaults.$key },)+]
+                vec![$(SettingRow { key: stringify!($key), value: $to_yaml(&self.$key), is_default: self.$key == defaults.$key },)+]
             }
         }
     };
@@ -67,66 +67,68 @@ macro_rules! settings {
 
 settings! {
     /// A service or package pattern; `None` for each service that the descriptors or reflection list.
-    name: Option<ServiceName> = None, read: service_name, show: show_some;
-    /// Which of the service's processes on this host it is.
-    instance: InstanceName = InstanceName::default(), read: from_text, show: show_text;
-    /// The namespace that keeps it apart from services of the same name.
-    namespace: Option<Namespace> = None, read: some_text, show: show_some;
-    /// A file with its `FileDescriptorSet`.
-    descriptors: Option<PathBuf> = None, read: some, show: Setting::show;
-    /// Its .proto files, in place of `descriptors`.
-    proto: Vec<PathBuf> = Vec::new(), read: paths, show: show_list;
+    name: Option<ServiceName> = None, read: read_service_name, to_yaml: optional_text_to_yaml;
+    /// Which of the service's processes on this host the entry describes.
+    instance: InstanceName = InstanceName::default(), read: parse_text, to_yaml: text_to_yaml;
+    /// The namespace that separates the service from services of the same name.
+    namespace: Option<Namespace> = None, read: parse_some_text, to_yaml: optional_text_to_yaml;
+    /// A file with the service's `FileDescriptorSet`.
+    descriptors: Option<PathBuf> = None, read: read_some, to_yaml: Setting::to_yaml;
+    /// The service's .proto files, in place of `descriptors`.
+    proto: Vec<PathBuf> = Vec::new(), read: read_paths, to_yaml: list_to_yaml;
     /// The directories in which their imports are searched.
-    import_paths: Vec<PathBuf> = Vec::new(), read: paths, show: show_list;
-    /// Whether its reflection is used if there are no descriptors.
-    reflection: bool = true, read: Setting::read, show: Setting::show;
-    /// How its health is checked.
-    health: HealthCheck = HealthCheck::Auto, read: from_text, show: show_text;
-    /// Replaces the check that `health` names. If it fails, a gRPC or TCP server gets no call, and its streams end; see `fence`.
-    health_url: Option<HealthUrl> = None, read: some_text, show: show_some;
+    import_paths: Vec<PathBuf> = Vec::new(), read: read_paths, to_yaml: list_to_yaml;
+    /// Whether the server's reflection is used if there are no descriptors.
+    reflection: bool = true, read: Setting::read, to_yaml: Setting::to_yaml;
+    /// How the server's health is checked.
+    health: HealthCheck = HealthCheck::Auto, read: parse_text, to_yaml: text_to_yaml;
+    /// Replaces the check that `health` names. While this check fails, a gRPC or TCP server gets no call, and its streams end;
+    /// see `fence`.
+    health_url: Option<HealthUrl> = None, read: parse_some_text, to_yaml: optional_text_to_yaml;
     /// The interval of the checks.
-    health_interval: Duration = HEALTH_INTERVAL, read: Setting::read, show: Setting::show;
+    health_interval: Duration = HEALTH_INTERVAL, read: Setting::read, to_yaml: Setting::to_yaml;
     /// How long a check may take.
-    health_timeout: Duration = HEALTH_TIMEOUT, read: Setting::read, show: Setting::show;
+    health_timeout: Duration = HEALTH_TIMEOUT, read: Setting::read, to_yaml: Setting::to_yaml;
     /// The `Host` in requests for `health_url`, in place of its address.
-    health_host: Option<HealthHost> = None, read: some_text, show: show_some;
-    /// Whether `health_url` says which instance may serve at all. If not, it says whether this one is ready, as for HTTP.
-    fence: bool = true, read: Setting::read, show: Setting::show;
+    health_host: Option<HealthHost> = None, read: parse_some_text, to_yaml: optional_text_to_yaml;
+    /// Whether `health_url` decides which instance may serve at all. If not, the URL reports whether this instance is ready, as
+    /// for HTTP.
+    fence: bool = true, read: Setting::read, to_yaml: Setting::to_yaml;
     /// Replaces the node's `source_address`.
-    source_address: Option<SourceAddress> = None, read: some, show: Setting::show;
+    source_address: Option<SourceAddress> = None, read: read_some, to_yaml: Setting::to_yaml;
     /// Maximum number of concurrent calls.
-    max_concurrent: Option<NonZeroU32> = None, read: some, show: Setting::show;
+    max_concurrent: Option<NonZeroU32> = None, read: read_some, to_yaml: Setting::to_yaml;
     /// A file with the CA certificates that an https upstream is verified against.
-    tls_ca: Option<PathBuf> = None, read: some, show: Setting::show;
+    tls_ca: Option<PathBuf> = None, read: read_some, to_yaml: Setting::to_yaml;
     /// A file with the client certificate for an https upstream that demands one.
-    tls_cert: Option<PathBuf> = None, read: some, show: Setting::show;
-    /// A file with its private key.
-    tls_key: Option<PathBuf> = None, read: some, show: Setting::show;
-    /// The name that the server's certificate must have, and that TLS asks for, in place of the URL's host.
-    tls_server_name: Option<TlsServerName> = None, read: some_text, show: show_some;
+    tls_cert: Option<PathBuf> = None, read: read_some, to_yaml: Setting::to_yaml;
+    /// A file with the private key of `tls_cert`.
+    tls_key: Option<PathBuf> = None, read: read_some, to_yaml: Setting::to_yaml;
+    /// The name that the server's certificate must have, and that the TLS handshake requests, in place of the URL's host.
+    tls_server_name: Option<TlsServerName> = None, read: parse_some_text, to_yaml: optional_text_to_yaml;
     /// The labels published with the service.
-    labels: Labels = Labels::default(), read: Setting::read, show: Setting::show;
+    labels: Labels = Labels::default(), read: Setting::read, to_yaml: Setting::to_yaml;
     /// Replaces `rpc_default_timeout`; zero for no limit.
-    timeout: Option<Duration> = None, read: some, show: Setting::show;
+    timeout: Option<Duration> = None, read: read_some, to_yaml: Setting::to_yaml;
     /// Replaces `rpc_stream_idle_timeout`; zero for no limit.
-    stream_idle_timeout: Option<Duration> = None, read: some, show: Setting::show;
+    stream_idle_timeout: Option<Duration> = None, read: read_some, to_yaml: Setting::to_yaml;
     /// Whether the clients of one caller at one entry node share connections to its HTTP server.
-    share_connections: bool = false, read: Setting::read, show: Setting::show;
+    share_connections: bool = false, read: Setting::read, to_yaml: Setting::to_yaml;
     /// Whether a body that begins with a request line is withheld from a server that responds without it.
-    check_bodies: bool = true, read: Setting::read, show: Setting::show;
-    /// Whether it fails its health check on purpose while another instance is the active one.
-    standby: bool = false, read: Setting::read, show: Setting::show;
+    check_bodies: bool = true, read: Setting::read, to_yaml: Setting::to_yaml;
+    /// Whether the instance fails its health check on purpose while another instance is active.
+    standby: bool = false, read: Setting::read, to_yaml: Setting::to_yaml;
 }
 
 /// One setting of an entry.
-struct Row {
+struct SettingRow {
     key: &'static str,
     value: Value,
     is_default: bool,
 }
 
 impl UpstreamConfig {
-    /// Its `upstream` with the scheme of its database, if it has one.
+    /// The entry's `upstream`, with the database's scheme if the entry declares a database.
     pub fn declared_target(&self) -> UpstreamTarget {
         UpstreamTarget {
             database: self.database,
@@ -157,9 +159,9 @@ impl UpstreamConfig {
         if !self.rows().iter().any(|row| row.key == key) {
             return Err(format!("this node does not know the setting {key:?}; upgrade it"));
         }
-        let entry = show_fields([(key, Value::from(text))]);
+        let entry = fields_to_yaml([(key, Value::from(text))]);
         self.read_settings(&entry)
-            .map_err(|invalid| invalid.why.unwrap_or_else(|| format!("{key} cannot be {}", invalid.found)))
+            .map_err(|invalid| invalid.reason.unwrap_or_else(|| format!("{key} cannot be {}", invalid.found)))
     }
 }
 
@@ -174,18 +176,18 @@ impl Setting for UpstreamConfig {
             upstream.ok_or_else(|| InvalidValue::because(value, "upstream is missing"))?;
         let protocol = target
             .protocol(parsed(mapping.get("protocol"))?)
-            .map_err(|why| InvalidValue::because(value, why))?;
+            .map_err(|reason| InvalidValue::because(value, reason))?;
         let mut entry = Self { database: target.database, ..Self::at(target.address, protocol) };
         entry.read_settings(value)?;
         entry.validate(entry.named_files()).map_err(|error| InvalidValue::because(value, error))?;
         Ok(entry)
     }
 
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         let mut first = Vec::new();
         let mut rest = Vec::new();
-        for Row { key, value, is_default } in self.rows() {
-            if is_default && !ALWAYS_SHOWN.contains(&key) {
+        for SettingRow { key, value, is_default } in self.rows() {
+            if is_default && !ALWAYS_SERIALIZED.contains(&key) {
                 continue;
             }
             if NAMING_KEYS.contains(&key) {
@@ -195,24 +197,25 @@ impl Setting for UpstreamConfig {
             }
         }
         first.push(("upstream", self.declared_target().to_string().into()));
-        first.push(("protocol", show_protocol(self.protocol)));
-        show_fields(first.into_iter().chain(rest))
+        first.push(("protocol", protocol_to_yaml(self.protocol)));
+        fields_to_yaml(first.into_iter().chain(rest))
     }
 }
 
-fn some<T: Setting>(value: &Value) -> Result<Option<T>, InvalidValue> {
+/// Reads an optional setting that is present. Unlike `Option::read`, refuses null.
+fn read_some<T: Setting>(value: &Value) -> Result<Option<T>, InvalidValue> {
     T::read(value).map(Some)
 }
 
-fn from_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<T, InvalidValue> {
-    text(value)?.parse().map_err(|why| InvalidValue::because(value, why))
+fn parse_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<T, InvalidValue> {
+    text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))
 }
 
-fn some_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<Option<T>, InvalidValue> {
-    from_text(value).map(Some)
+fn parse_some_text<T: FromStr<Err: fmt::Display>>(value: &Value) -> Result<Option<T>, InvalidValue> {
+    parse_text(value).map(Some)
 }
 
-fn service_name(value: &Value) -> Result<Option<ServiceName>, InvalidValue> {
+fn read_service_name(value: &Value) -> Result<Option<ServiceName>, InvalidValue> {
     match ServiceName::or_pattern(text(value)?) {
         Ok(name) if name.is_reserved() => {
             Err(InvalidValue::because(value, "the package p2p, health and reflection are the node's own"))
@@ -226,7 +229,7 @@ fn service_name(value: &Value) -> Result<Option<ServiceName>, InvalidValue> {
 }
 
 /// Reads one path, or a list of them.
-fn paths(value: &Value) -> Result<Vec<PathBuf>, InvalidValue> {
+fn read_paths(value: &Value) -> Result<Vec<PathBuf>, InvalidValue> {
     if value.is_sequence() {
         list(value, MAX_PATHS)
     } else {
@@ -234,10 +237,10 @@ fn paths(value: &Value) -> Result<Vec<PathBuf>, InvalidValue> {
     }
 }
 
-fn show_text(value: &impl ToString) -> Value {
+fn text_to_yaml(value: &impl ToString) -> Value {
     value.to_string().into()
 }
 
-fn show_some(value: &Option<impl ToString>) -> Value {
-    value.as_ref().map_or(Value::Null, show_text)
+fn optional_text_to_yaml(value: &Option<impl ToString>) -> Value {
+    value.as_ref().map_or(Value::Null, text_to_yaml)
 }

@@ -14,11 +14,11 @@ pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The length of the longest name in DNS, with a port.
 const HOST_MAX: usize = 259;
 
-/// An HTTP endpoint that says whether an upstream may get calls. Its query may hold a key, so messages use [`Self::redacted`].
+/// An HTTP endpoint that reports whether an upstream may get calls. Its query may hold a key, so messages use [`Self::redacted`].
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthUrl {
-    /// Its server, unless it [is relative](Self::is_relative).
+    /// The URL's server, unless the URL [is relative](Self::is_relative).
     pub server: UpstreamUrl,
     /// The path, with the query.
     pub path: String,
@@ -28,12 +28,12 @@ pub struct HealthUrl {
 /// Why a text is no [`HealthUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidHealthUrl {
-    /// It is malformed.
+    /// The URL is malformed.
     #[error(
         "health_url is http://HOST:PORT/PATH, the same with https, or /PATH for an HTTP service, in ASCII without spaces"
     )]
     Form,
-    /// It has a user or a password.
+    /// The URL has a user or a password.
     #[error("health_url takes no user or password; let the server answer its health path without a login")]
     Login,
 }
@@ -42,6 +42,7 @@ impl FromStr for HealthUrl {
     type Err = InvalidHealthUrl;
     fn from_str(text: &str) -> Result<Self, InvalidHealthUrl> {
         if text.starts_with('/') && !text.starts_with("//") {
+            // The host only makes the path parse as a URL. A relative URL never uses it.
             return Ok(Self { relative: true, ..format!("http://localhost{text}").parse()? });
         }
         let (scheme, rest) = text.split_once("://").ok_or(InvalidHealthUrl::Form)?;
@@ -63,12 +64,12 @@ impl FromStr for HealthUrl {
 }
 
 impl HealthUrl {
-    /// Whether it is only a path, which is requested from the upstream itself.
+    /// Whether the URL is only a path, which is requested from the upstream itself.
     pub fn is_relative(&self) -> bool {
         self.relative
     }
 
-    /// The address of its server, unless it [is relative](Self::is_relative).
+    /// The address of the URL's server, unless the URL [is relative](Self::is_relative).
     pub fn address(&self) -> Option<UpstreamAddress> {
         if self.relative { None } else { Some(UpstreamAddress::Tcp(self.server.clone())) }
     }
@@ -98,7 +99,7 @@ impl fmt::Display for HealthUrl {
 /// How to check whether an upstream can take calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthCheck {
-    /// By `grpc.health.v1` if it implements that, otherwise by whether it answers at all.
+    /// By `grpc.health.v1` if the upstream implements that service, otherwise by whether it responds at all.
     #[default]
     Auto,
     /// By `grpc.health.v1`.
@@ -115,7 +116,7 @@ pub enum HealthCheck {
 pub struct UnknownHealthCheck;
 
 impl HealthCheck {
-    /// Its name in the configuration.
+    /// The check's name in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Auto => "auto",

@@ -33,15 +33,15 @@ pub use source::SourceAddress;
 pub use upstream::{InvalidUpstream, UpstreamAddress, UpstreamTarget, UpstreamUrl};
 pub use validate::{InvalidService, ServiceFiles};
 
-use super::setting::{InvalidValue, Setting, list, show_list, text};
+use super::setting::{InvalidValue, Setting, list, list_to_yaml, text};
 use p2p_types::{Protocol, suggest::nearest};
 use serde_yaml::{Mapping, Value};
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
-/// Maximum number of upstream services of one node, configured and registered ones together.
+/// Maximum number of upstream services of one node, configured and registered services together.
 pub const MAX_SERVICES: usize = 128;
 
-/// Tells apart the processes that provide a service on one host.
+/// Distinguishes the processes that provide a service on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InstanceName(String);
 
@@ -84,7 +84,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// All of them, in order.
+    /// All entries, in order.
     pub fn entries(&self) -> &[UpstreamConfig] {
         &self.entries
     }
@@ -96,25 +96,25 @@ impl fmt::Display for Services {
     }
 }
 
-/// Only HTTP is shown: the other fields imply the rest.
-pub(super) fn show_protocol(protocol: Protocol) -> Value {
+/// Only HTTP is serialized, because the other fields imply the other protocols.
+pub(super) fn protocol_to_yaml(protocol: Protocol) -> Value {
     if protocol == Protocol::Http { protocol.as_str().into() } else { Value::Null }
 }
 
-/// `value` as a mapping that has no other `fields`.
+/// `value` as a mapping whose keys are all in `fields`. Errors call the mapping `description`.
 pub(super) fn known_fields<'a>(
     value: &'a Value,
-    what: &str,
+    description: &str,
     fields: &[&str],
 ) -> Result<&'a Mapping, InvalidValue> {
-    let mapping = value.as_mapping().ok_or_else(|| InvalidValue::kind(value))?;
+    let mapping = value.as_mapping().ok_or_else(|| InvalidValue::wrong_type(value))?;
     for field in mapping.keys() {
         let name = text(field)?;
         if !fields.contains(&name) {
             let hint = nearest(name, fields.iter().copied()).map(|near| format!("; did you mean {near}?"));
             return Err(InvalidValue::because(
                 field,
-                format!("{what} has no field {name}{}", hint.unwrap_or_default()),
+                format!("{description} has no field {name}{}", hint.unwrap_or_default()),
             ));
         }
     }
@@ -125,7 +125,7 @@ pub(super) fn known_fields<'a>(
 pub(super) fn parsed<T: FromStr<Err: fmt::Display>>(
     value: Option<&Value>,
 ) -> Result<Option<T>, InvalidValue> {
-    value.map(|value| text(value)?.parse().map_err(|why| InvalidValue::because(value, why))).transpose()
+    value.map(|value| text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))).transpose()
 }
 
 impl Setting for Services {
@@ -133,26 +133,29 @@ impl Setting for Services {
         "a list such as [{name: shop.Orders, upstream: \"http://127.0.0.1:50051\"}]";
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         let entries: Vec<UpstreamConfig> = list(value, MAX_SERVICES)?;
-        let mut seen = BTreeMap::new();
+        let mut first_indices = BTreeMap::new();
         for (index, entry) in entries.iter().enumerate() {
-            let what = entry.name.as_ref().map_or_else(|| entry.upstream.to_string(), ToString::to_string);
-            let full = entry
-                .namespace
-                .as_ref()
-                .map_or_else(|| what.clone(), |namespace| format!("{namespace}.{what}"));
-            if let Some(first) = seen.insert((full, &entry.instance), index) {
+            let name = match &entry.name {
+                Some(name) => name.to_string(),
+                None => entry.upstream.to_string(),
+            };
+            let full_name = match &entry.namespace {
+                Some(namespace) => format!("{namespace}.{name}"),
+                None => name.clone(),
+            };
+            if let Some(first) = first_indices.insert((full_name, &entry.instance), index) {
                 return Err(InvalidValue::clash(
                     value,
                     first,
                     index,
-                    format!("{what} is listed twice; give each its own instance or namespace"),
+                    format!("{name} is listed twice; give each its own instance or namespace"),
                 ));
             }
         }
         Ok(Self { entries })
     }
-    fn show(&self) -> Value {
-        show_list(&self.entries)
+    fn to_yaml(&self) -> Value {
+        list_to_yaml(&self.entries)
     }
 }
 
@@ -170,7 +173,7 @@ mod tests {
 
     #[test]
     fn the_scheme_of_a_database_declares_its_server_and_its_default_port() {
-        for (written, shown) in [
+        for (written, serialized) in [
             ("postgresql://127.0.0.1", "postgres://127.0.0.1:5432"),
             ("mariadb://db.example/", "mysql://db.example:3306"),
             ("valkey://[::1]", "redis://[::1]:6379"),
@@ -178,7 +181,10 @@ mod tests {
             ("amqp://h", "amqp://h:5672"),
         ] {
             let service = read(&format!("{{name: db, upstream: '{written}'}}")).expect("fine");
-            assert_eq!((service.protocol, &service.show()["upstream"]), (Protocol::Tcp, &shown.into()));
+            assert_eq!(
+                (service.protocol, &service.to_yaml()["upstream"]),
+                (Protocol::Tcp, &serialized.into())
+            );
         }
     }
 
@@ -214,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_reads_back_as_it_is_shown() {
+    fn every_field_reads_back_as_it_is_serialized() {
         let entry = read(
             "{name: grpc.testing.*, instance: blue, upstream: 'unix:/run/a.sock', proto: a.proto, \
              import_paths: [x, y], reflection: false, timeout: 0, stream_idle_timeout: 2m}",
@@ -226,13 +232,13 @@ mod tests {
             (entry.timeout, entry.stream_idle_timeout),
             (Some(Duration::ZERO), Some(Duration::from_mins(2)))
         );
-        assert_eq!(UpstreamConfig::read(&entry.show()).ok(), Some(entry));
+        assert_eq!(UpstreamConfig::read(&entry.to_yaml()).ok(), Some(entry));
         assert_eq!(read("{upstream: 'unix:a.sock', instance: default}").expect("fine").instance.as_str(), "");
     }
 
     #[test]
-    fn a_service_that_is_none_says_what_is_wrong() {
-        for (service, why) in [
+    fn an_invalid_service_names_its_error() {
+        for (service, reason) in [
             ("{name: shop.Orders}", "upstream is missing"),
             ("{upstream: 'http://127.0.0.1:1', reflection: false}", "name is missing"),
             ("{name: '*', upstream: 'http://127.0.0.1:1'}", "package.*"),
@@ -261,7 +267,7 @@ mod tests {
             ("{name: a.B, upstream: 'http://h:1', labels: {a b: c}}", "label name"),
         ] {
             let error = read(service).expect_err(service);
-            assert!(error.contains(why), "{service}: {error}");
+            assert!(error.contains(reason), "{service}: {error}");
         }
         let twice = "{name: a.B, upstream: 'http://h:1'}\n  - {name: a.B, upstream: 'http://h:2'}";
         assert!(read(twice).expect_err("refused").contains("listed twice"));
@@ -269,7 +275,7 @@ mod tests {
 
     #[test]
     fn the_first_contradiction_of_a_service_is_reported() {
-        for (fields, why) in [
+        for (fields, reason) in [
             ("upstream: 'tcp://h:1', health: grpc", "upstream needs one name"),
             ("name: db, upstream: 'tcp://h:1', health: grpc", "upstream has neither a schema"),
             ("name: a.*, upstream: 'http://h:1', protocol: http, health: grpc", "HTTP service needs one"),
@@ -283,18 +289,19 @@ mod tests {
             ("name: a.B, upstream: 'http://h:1', share_connections: true, fence: false", "is for `protocol"),
         ] {
             let error = read(&format!("{{{fields}}}")).expect_err(fields);
-            assert!(error.contains(why), "{fields}: {error}");
+            assert!(error.contains(reason), "{fields}: {error}");
         }
     }
 
     #[test]
-    fn the_upstream_is_shown_after_the_keys_that_name_the_service() {
+    fn the_upstream_is_serialized_after_the_keys_that_name_the_service() {
         let entry = read(
             "{check_bodies: false, protocol: http, upstream: 'http://h:1', namespace: shop, \
              instance: blue, name: api}",
         );
-        let shown = entry.expect("fine").show();
-        let keys: Vec<_> = shown.as_mapping().expect("a mapping").keys().filter_map(Value::as_str).collect();
+        let serialized = entry.expect("fine").to_yaml();
+        let keys: Vec<_> =
+            serialized.as_mapping().expect("a mapping").keys().filter_map(Value::as_str).collect();
         assert_eq!(
             keys.join(" "),
             "name instance namespace upstream protocol health health_interval labels check_bodies"

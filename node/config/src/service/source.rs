@@ -47,10 +47,10 @@ impl Setting for SourceAddress {
     const EXPECTED: &'static str = "an IP address such as 10.0.0.5 or 127.0.0.1";
 
     fn read(value: &Value) -> Result<Self, InvalidValue> {
-        text(value)?.parse().map_err(|why| InvalidValue::because(value, why))
+        text(value)?.parse().map_err(|reason| InvalidValue::because(value, reason))
     }
 
-    fn show(&self) -> Value {
+    fn to_yaml(&self) -> Value {
         self.to_string().into()
     }
 }

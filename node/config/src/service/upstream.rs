@@ -33,14 +33,14 @@ pub enum InvalidUpstream {
 /// The URL of an upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamUrl {
-    /// Whether it speaks TLS.
+    /// Whether the upstream speaks TLS.
     pub tls: bool,
     /// Host and port.
     pub address: SeedAddress,
 }
 
 impl UpstreamUrl {
-    /// Whether it can only be on this host: a loopback address, or `localhost`, which is never looked up in DNS.
+    /// Whether the server can only be on this host: a loopback address, or `localhost`, which is never looked up in DNS.
     pub fn is_loopback(&self) -> bool {
         match &self.address.host {
             SeedHost::Ip(ip) => ip.to_canonical().is_loopback(),
@@ -81,17 +81,20 @@ pub enum UpstreamAddress {
 }
 
 impl UpstreamAddress {
-    /// Whether it speaks TLS.
+    /// Whether the upstream speaks TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Self::Tcp(url) if url.tls)
     }
 
-    /// Whether it can only be on this host.
+    /// Whether the upstream can only be on this host.
     pub fn is_local(&self) -> bool {
-        !matches!(self, Self::Tcp(url) if !url.is_loopback())
+        match self {
+            Self::Tcp(url) => url.is_loopback(),
+            Self::Unix(_) => true,
+        }
     }
 
-    /// Whether it is the Unix socket at `socket`.
+    /// Whether the upstream is the Unix socket at `socket`.
     pub fn is_socket(&self, socket: &Path) -> bool {
         let resolved = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
         matches!(self, Self::Unix(path) if resolved(path) == resolved(socket))
@@ -128,16 +131,16 @@ impl fmt::Display for UpstreamAddress {
 /// Where an upstream listens, and what it speaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamTarget {
-    /// Where it listens.
+    /// Where the upstream listens.
     pub address: UpstreamAddress,
-    /// Whether its bytes are passed on as they are, in place of gRPC calls.
+    /// Whether the upstream's bytes are passed on as they are, in place of gRPC calls.
     pub tcp: bool,
-    /// The server that its scheme declares, if it is no plain `tcp://`.
+    /// The kind of database that the scheme declares; `None` for a plain `tcp://`.
     pub database: Option<Database>,
 }
 
 impl UpstreamTarget {
-    /// An upstream whose server is not declared. That is the form in which all are stored and published.
+    /// An upstream without a declared database. In this form, all upstreams are stored and published.
     pub fn plain(address: UpstreamAddress, protocol: Protocol) -> Self {
         Self { address, tcp: protocol == Protocol::Tcp, database: None }
     }
@@ -156,11 +159,11 @@ impl UpstreamTarget {
         Ok(Self { address, tcp: true, database: Some(database) })
     }
 
-    /// What it speaks, given the `declared` protocol.
+    /// The upstream's protocol, given the `declared` protocol.
     ///
     /// # Errors
     ///
-    /// If that contradicts the scheme.
+    /// If `declared` contradicts the scheme.
     pub fn protocol(&self, declared: Option<Protocol>) -> Result<Protocol, &'static str> {
         let protocol = declared.unwrap_or(if self.tcp { Protocol::Tcp } else { Protocol::Grpc });
         if self.database.is_some() && protocol != Protocol::Tcp {

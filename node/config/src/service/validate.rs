@@ -1,12 +1,12 @@
-//! The rules across the settings of a service. They apply to entries of `services:` and to new registrations, but never to
-//! stored ones.
+//! The rules across the settings of a service. They apply to entries of `services:` and to new registrations, but never to stored
+//! registrations.
 
 use super::{HEALTH_INTERVALS, HealthCheck, HealthUrl, UpstreamAddress, UpstreamConfig};
 use crate::SeedHost;
 use p2p_types::{Protocol, method::is_hyphenated};
 use std::{ops::RangeInclusive, time::Duration};
 
-/// Allowed timeouts of a health check. A reload and `services enable` have time for the longest.
+/// Allowed timeouts of a health check. A reload and `services enable` wait long enough for the longest timeout.
 const HEALTH_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(20);
 
 /// Which files a service has. An entry of `services:` names them, and a request to register carries their contents.
@@ -52,7 +52,7 @@ impl UpstreamConfig {
     ///
     /// # Errors
     ///
-    /// The first rule that they break.
+    /// The first rule that the settings break.
     pub fn validate(&self, files: ServiceFiles) -> Result<(), InvalidService> {
         self.validate_protocol(files)?;
         self.validate_health()?;

@@ -55,7 +55,7 @@ fn only_the_rules_of_the_exposed_file_are_ignored() {
 }
 
 #[test]
-fn every_folder_on_the_way_of_a_link_counts() {
+fn every_folder_on_the_way_of_a_link_is_checked() {
     let host = host(&[("store/ci.yaml", &rules("ci"))]);
     symlink("../store/ci.yaml", host.path().join("links/ci.yaml")).unwrap();
     symlink("../links/ci.yaml", host.path().join("node.d/ci.yaml")).unwrap();

@@ -3,8 +3,8 @@ use proptest::prelude::*;
 use std::{fs, net::SocketAddr, time::Duration};
 
 mod drop_ins;
+mod errors;
 mod exposed_rules;
-mod mistakes;
 mod spellings;
 
 /// The full example that the project was founded with. It must load unchanged in every release.
@@ -96,7 +96,7 @@ fn what_is_not_set_has_its_default() {
 }
 
 #[test]
-fn the_table_tells_each_key_and_its_default() {
+fn the_table_describes_each_key_and_its_default() {
     for key in keys() {
         let line = format!("{}: {}\n", key.name, key.default);
         let text = if key.name == "node_id" { String::new() } else { line };
@@ -123,7 +123,7 @@ fn the_example_files_load_and_are_short() {
 }
 
 #[test]
-fn what_is_shown_of_a_configuration_reads_as_that_configuration() {
+fn a_serialized_configuration_reads_back_unchanged() {
     let rich = "cluster_id: shop\nlisten_socket: /run/p2p.sock\ncoordinator_addresses: [\"[::1]:1\", \"c.example:2\"]\n\
                 advertise_addresses: [10.0.0.5, '[::1]:9']\nlabels: {disk: ssd, '5': 'yes'}\ngossip_interval_min: 2500ms\n\
                 trusted_proxies: [10.0.0.0/8, '::1']\nlog_format: json\naudit_log: stderr\nzone: '5'\n\
@@ -138,13 +138,13 @@ fn what_is_shown_of_a_configuration_reads_as_that_configuration() {
                 - {name: a.C, upstream: 'https://h:2', tls_ca: ca.pem, health: tcp, health_interval: 1, \
                    max_concurrent: 3, descriptors: c.bin}\n";
     for config in [valid(""), valid(rich)] {
-        let shown: String = config
+        let serialized: String = config
             .values()
             .iter()
             .map(|(key, value)| format!("{}: {}\n", key.name, serde_json::to_string(value).unwrap()))
             .collect();
-        let read = yaml(&shown).unwrap_or_else(|errors| panic!("{errors}\n{shown}"));
-        assert!(config.differences(&read).is_empty(), "{shown}");
+        let read = yaml(&serialized).unwrap_or_else(|errors| panic!("{errors}\n{serialized}"));
+        assert!(config.differences(&read).is_empty(), "{serialized}");
         assert_eq!(config.values(), read.values());
     }
 }
@@ -170,7 +170,7 @@ fn who_gave_a_value_is_known_and_follows_a_reload() {
 }
 
 #[test]
-fn a_running_node_takes_over_what_the_table_says_and_keeps_the_rest() {
+fn a_running_node_takes_over_only_the_keys_that_reload() {
     let before = yaml("node_id: n\nport: 1\nrate_limit_rpc_burst: 5\n").unwrap();
     let after =
         yaml("node_id: n\nport: 2\nrate_limit_rpc_burst: 6\naccess: [{methods: [x.*], allow: [admin]}]\n")
@@ -265,8 +265,8 @@ log_level: ' ' => found " ", expected error, warn, info, debug, trace, or a filt
 proptest! {
     #[test]
     fn no_text_panics(text in "(.|\\n){0,200}") {
-        let shown = yaml(&text).map_err(|errors| errors.to_string());
-        prop_assert!(shown.is_ok() || shown.is_err_and(|message| !message.is_empty()));
+        let result = yaml(&text).map_err(|errors| errors.to_string());
+        prop_assert!(result.is_ok() || result.is_err_and(|message| !message.is_empty()));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_keys_of_http_services_read_back_as_they_are_shown() {
+fn the_keys_of_http_services_read_back_as_they_are_serialized() {
     use crate::setting::Setting;
     let text = "node_id: a\n\
         services: [{name: shop-api, protocol: http, upstream: 'unix:/a', health_url: '/up?k=1'}]\n\
@@ -11,8 +11,8 @@ fn the_keys_of_http_services_read_back_as_they_are_shown() {
     let config = crate::Config::from_yaml(text, "test").unwrap();
     assert_eq!(config.listeners[0].hosts, ["shop.example", "[::1]"]);
     assert_eq!(config.services.entries()[0].health_url.as_ref().unwrap().to_string(), "/up?k=1");
-    assert_eq!(Setting::read(&config.services.show()).ok(), Some(config.services));
-    assert_eq!(Setting::read(&config.listeners.show()).ok(), Some(config.listeners));
+    assert_eq!(Setting::read(&config.services.to_yaml()).ok(), Some(config.services));
+    assert_eq!(Setting::read(&config.listeners.to_yaml()).ok(), Some(config.listeners));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_file_in_utf16_with_crlf_reads_like_a_clean_one() {
 }
 
 #[test]
-fn an_ipv6_address_needs_quotes_only_in_a_file_which_says_so() {
+fn an_ipv6_address_needs_quotes_only_in_a_file_and_gets_that_advice() {
     assert!(errors("bind_address: ::").contains("in quotes"), "{}", errors("bind_address: ::"));
     assert_eq!(load("node_id: n", &[], &["bind_address=::"]).unwrap().bind_address.to_string(), "::");
 }

@@ -4,7 +4,7 @@ use super::*;
 use std::os::unix::ffi::OsStringExt as _;
 
 #[test]
-fn every_mistake_of_every_source_is_reported_at_once_in_order() {
+fn every_error_of_every_source_is_reported_at_once_in_order() {
     let file = "prot: 1\nport: 1\nport: 2\nzone: 5\n\ngossip_interval_max: 3\nnonsense_of_ours: x\n";
     let env = [("P2PNODE_PROT", "2"), ("P2PNODE_port", "2"), ("P2PNODE_SSL_VERIFY", "not")];
     let sets = ["node_id=N", "zon=x", "port", "shutdown_grace=[", "cluster_id=a b"];
@@ -32,7 +32,7 @@ fn every_mistake_of_every_source_is_reported_at_once_in_order() {
 }
 
 #[test]
-fn a_value_that_does_not_fit_says_what_would() {
+fn an_invalid_value_names_the_expected_type() {
     for (line, message) in MISFITS.lines().filter_map(|case| case.split_once(" => ")) {
         let key = line.split(':').next().unwrap();
         assert_eq!(errors(line), format!("node.yaml:2: {key}: {message}"), "{line}");
@@ -49,8 +49,8 @@ fn too_many_or_too_long_is_refused() {
     assert!(errors(&format!("labels: {{{labels}}}")).contains("33 labels, at most 32 are allowed"));
     assert!(errors(&format!("labels: {{a: {}}}", "x".repeat(256))).contains("longer than 255 bytes"));
     assert!(errors(&format!("zone: {}", "x".repeat(64))).contains("at most 63 bytes"));
-    let shown = errors(&format!("cluster_id: {}", "X".repeat(500)));
-    assert!(shown.len() < 300, "{shown}");
+    let output = errors(&format!("cluster_id: {}", "X".repeat(500)));
+    assert!(output.len() < 300, "{output}");
 }
 
 #[test]
@@ -91,14 +91,14 @@ fn rules_between_keys_name_a_key_that_was_set() {
 
 #[test]
 fn keys_that_exclude_each_other_are_refused() {
-    for (text, why) in [
+    for (text, reason) in [
         ("ephemeral: true\ncoordinator_mode: true", "only a worker can be ephemeral"),
         ("outbound_only: true\ncoordinator_mode: true", "it cannot be outbound-only"),
         ("outbound_only: true\nadvertise_addresses: [10.0.0.5]", "remove advertise_addresses"),
         ("public_key_file: key.pem", "set both public_cert_file and public_key_file"),
     ] {
         let found = errors(text);
-        assert!(found.lines().count() == 1 && found.contains(why), "{text}: {found}");
+        assert!(found.lines().count() == 1 && found.contains(reason), "{text}: {found}");
     }
 }
 
@@ -140,7 +140,7 @@ fn a_host_name_that_is_no_node_id_asks_for_one() {
 }
 
 #[test]
-fn a_file_that_is_no_configuration_says_so() {
+fn a_file_that_is_no_configuration_is_refused() {
     for (text, message) in [
         ("just text", "node.yaml: expected lines of the form `key: value`"),
         ("- a\n- b\n", "node.yaml: expected lines of the form `key: value`"),
@@ -156,14 +156,14 @@ fn a_file_that_is_no_configuration_says_so() {
         ("node_id: n\nport: !custom 5\n", "node.yaml:2: not valid YAML: "),
         ("5: x\n", "node.yaml:1: 5: unknown key"),
     ] {
-        let shown = yaml(text).unwrap_err().to_string();
-        assert!(shown.starts_with(start), "{text:?}: {shown}");
-        assert_eq!(shown.lines().count(), 1, "{text:?}: {shown}");
+        let output = yaml(text).unwrap_err().to_string();
+        assert!(output.starts_with(start), "{text:?}: {output}");
+        assert_eq!(output.lines().count(), 1, "{text:?}: {output}");
     }
 }
 
 #[test]
-fn a_missing_unreadable_or_binary_file_says_so() {
+fn a_missing_unreadable_or_binary_file_is_refused() {
     let none =
         Config::load(Path::new("no/such.yaml"), std::iter::empty(), &["prot=1".to_owned()]).unwrap_err();
     assert_eq!(
@@ -172,12 +172,12 @@ fn a_missing_unreadable_or_binary_file_says_so() {
          with --config\n--set: prot: unknown key, did you mean port?"
     );
     let directory = tempfile::tempdir().unwrap();
-    let shown = Config::load(directory.path(), std::iter::empty(), &[]).unwrap_err().to_string();
-    assert!(shown.contains("Is a directory"), "{shown}");
+    let output = Config::load(directory.path(), std::iter::empty(), &[]).unwrap_err().to_string();
+    assert!(output.contains("Is a directory"), "{output}");
     let binary = directory.path().join("binary");
     fs::write(&binary, b"port: \xff").unwrap();
-    let shown = Config::load(&binary, std::iter::empty(), &[]).unwrap_err().to_string();
-    assert!(shown.ends_with("not valid YAML: byte 7 is not UTF-8 text"), "{shown}");
+    let output = Config::load(&binary, std::iter::empty(), &[]).unwrap_err().to_string();
+    assert!(output.ends_with("not valid YAML: byte 7 is not UTF-8 text"), "{output}");
 }
 
 #[test]
@@ -190,10 +190,10 @@ fn only_variables_of_others_may_be_no_text() {
         Config::load(&file, std::iter::once((name, value)), &[]).map_err(|errors| errors.to_string())
     };
     assert!(load(b"MOTD", b"\xff").is_ok() && load(b"MOTD\xff", b"").is_ok());
-    let shown = load(b"P2PNODE_ZONE", b"e\xff").unwrap_err();
-    assert_eq!(shown, "P2PNODE_ZONE: zone: not valid YAML: byte 2 is not UTF-8 text");
-    let shown = load(b"P2PNODE_ZONE\xff", b"east").unwrap_err();
-    assert!(shown.contains("unknown key") && shown.lines().count() == 1, "{shown}");
+    let output = load(b"P2PNODE_ZONE", b"e\xff").unwrap_err();
+    assert_eq!(output, "P2PNODE_ZONE: zone: not valid YAML: byte 2 is not UTF-8 text");
+    let output = load(b"P2PNODE_ZONE\xff", b"east").unwrap_err();
+    assert!(output.contains("unknown key") && output.lines().count() == 1, "{output}");
 }
 
 #[test]
@@ -209,9 +209,9 @@ fn files_and_aliases_have_a_budget() {
         bomb.push_str(&format!("a{n}: &a{n} [{previous}]\n"));
     }
     for text in [bomb, format!("zone: {}", "[".repeat(1000)), "x: [a, a, a]\n".repeat(20_000)] {
-        let shown = yaml(&text).unwrap_err().to_string();
-        assert!(shown.contains("not valid YAML"), "{}", &shown[..200]);
-        assert_eq!(shown.lines().count(), 1);
+        let output = yaml(&text).unwrap_err().to_string();
+        assert!(output.contains("not valid YAML"), "{}", &output[..200]);
+        assert_eq!(output.lines().count(), 1);
     }
 }
 
