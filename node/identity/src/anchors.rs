@@ -1,4 +1,4 @@
-//! The trust bundle in force at this node, its acceptance rules and its files.
+//! This node's current trust bundle, its acceptance rules and its files.
 //!
 //! ```text
 //! 1. ssl_ca_cert_file      the bundle's roots, and the standalone certificates that were listed there
@@ -14,7 +14,7 @@ use super::{
     local::NodeIdentity,
     pem,
     store::IdentityStore,
-    write::{NewFile, write_all},
+    write::{IfExists, NewFile, write_all},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
@@ -68,7 +68,7 @@ impl AnchorsFile {
     }
 }
 
-/// The bundle in force, shared by gossip, which spreads it, and the rotation of the CA.
+/// The current bundle, shared by gossip, which spreads it, and the rotation of the CA.
 #[derive(Debug)]
 pub struct Anchors {
     identity: Arc<IdentityStore>,
@@ -88,12 +88,12 @@ impl Anchors {
         lock(&self.stored)
     }
 
-    /// The serial in force; 0 before the first rotation.
+    /// The current bundle's serial; 0 before the first rotation.
     pub fn serial(&self) -> u64 {
         *self.changes.borrow()
     }
 
-    /// The bundle in force; `None` before the first rotation.
+    /// The current bundle; `None` before the first rotation.
     pub fn bundle(&self) -> Option<Bundle> {
         self.stored().bundle.clone()
     }
@@ -108,36 +108,40 @@ impl Anchors {
         self.changes.send_modify(|_| {});
     }
 
-    /// Adopts a bundle if it is newer than the current one and signed by a root that is trusted here. Returns whether
+    /// Adopts a bundle if it is newer than the current bundle and signed by a root that is trusted here. Returns whether
     /// it was newer. Blocks on the disk.
     ///
     /// # Errors
     ///
-    /// If the bundle is not trusted or cannot be stored, the current one stays in force. If only the reload of the identity
+    /// If the bundle is not trusted or cannot be stored, the current bundle stays. If only the reload of the identity
     /// fails, the bundle is stored and announced all the same, but handshakes use the old roots until a reload succeeds.
     pub fn accept(&self, wire: &TrustBundle, now: UnixTime) -> Result<bool, BundleError> {
         let bundle = Bundle::parse(wire)?;
         let mut stored = self.stored();
         let identity = self.identity.current();
         if bundle.cluster_id() != identity.cluster_id() {
-            let (theirs, ours) = (bundle.cluster_id().clone(), identity.cluster_id().clone());
+            let theirs = bundle.cluster_id().clone();
+            let ours = identity.cluster_id().clone();
             return Err(BundleError::OtherCluster { theirs, ours });
         }
         let serial = bundle.serial();
-        if let Some(present) = &stored.bundle {
-            if serial == present.serial() && bundle.wire().body != present.wire().body {
+        if let Some(current) = &stored.bundle {
+            if serial == current.serial() && bundle.wire().body != current.wire().body {
                 return Err(BundleError::OtherContent(serial));
             }
-            if serial <= present.serial() {
+            if serial <= current.serial() {
                 return Ok(false);
             }
         }
         // The `?` covers only the writes. The result of the reload that follows them is checked last.
         let reload_result = self.identity.rewrite(now, |identity| {
-            let roots = trusted(&bundle, identity, now)?;
+            let roots = trusted_after_adopting(&bundle, identity, now)?;
             self.identity.files().check_replaceable()?;
-            let replace = true;
-            write_all(vec![NewFile::certificate(self.identity.files().ca_cert.clone(), roots, replace)])?;
+            write_all(vec![NewFile::certificate(
+                self.identity.files().ca_cert.clone(),
+                roots,
+                IfExists::Replace,
+            )])?;
             stored
                 .file
                 .save(&StoredAnchors { serial, bundle: STANDARD.encode(bundle.wire().encode_to_vec()) })?;
@@ -157,16 +161,22 @@ impl Anchors {
 /// The certificates that the node trusts once `bundle` is adopted, as PEM: the bundle's roots and the existing standalone
 /// certificates. Fails unless a root that is trusted now has signed the bundle, and one of its roots covers our own
 /// certificate.
-fn trusted(bundle: &Bundle, identity: &NodeIdentity, now: UnixTime) -> Result<String, BundleError> {
+fn trusted_after_adopting(
+    bundle: &Bundle,
+    identity: &NodeIdentity,
+    now: UnixTime,
+) -> Result<String, BundleError> {
     let trust = identity.trust();
     if !bundle.is_signed_by(trust.roots()) {
         return Err(BundleError::Signature(bundle.serial()));
     }
-    let (chain, cluster) = (identity.chain_der(), identity.cluster_id());
+    let chain = identity.chain_der();
+    let cluster = identity.cluster_id();
     if !bundle.roots().iter().any(|root| leads_to(chain, cluster, root, now)) {
         return Err(BundleError::OwnCertificate(bundle.serial()));
     }
-    let is_alone = |der: &[u8]| certificate::parse_x509(der).is_ok_and(|x509| !certificate::is_ca(&x509));
-    let alone = trust.roots().iter().filter(|root| is_alone(root));
-    Ok(bundle.roots().iter().chain(alone).map(|root| pem::to_text(root)).collect())
+    let is_standalone =
+        |der: &[u8]| certificate::parse_x509(der).is_ok_and(|x509| !certificate::is_ca(&x509));
+    let standalone = trust.roots().iter().filter(|root| is_standalone(root));
+    Ok(bundle.roots().iter().chain(standalone).map(|root| pem::to_text(root)).collect())
 }

@@ -23,7 +23,7 @@ use super::{
     local::{IdentityFiles, end_of},
     pem,
     trust::{Trust, Usage},
-    write::{NewFile, write_all},
+    write::{IfExists, NewFile, write_all},
 };
 use p2p_types::{ClusterId, NodeId, Role, SpiffeId};
 use rcgen::{
@@ -43,7 +43,7 @@ pub(crate) const CA_DAYS: u32 = 365;
 
 /// The number of characters of the cluster and node ids to include in a CA's common name: RFC 5280 allows 64 in all,
 /// and the extensions contain both ids in full.
-const SHOWN: usize = 20;
+const COMMON_NAME_ID_CHARS: usize = 20;
 
 /// The path of the certificate of a coordinator's own CA, beside `ssl_ca_key_file`: `ca_issuer_cert.pem` for
 /// `ca_key.pem`. Holders of a root have no such file.
@@ -58,24 +58,27 @@ pub fn issuer_not_after(ca_key: &Path) -> Option<UnixTime> {
     end_of(chain.first()?)
 }
 
-/// When that CA is due to be reissued.
+/// When the coordinator's own CA, whose key is `ca_key`, is due to be reissued.
 pub fn issuer_renewal_time(ca_key: &Path) -> Option<UnixTime> {
     let chain = pem::read_certificates(&issuer_cert_path(ca_key)).ok()?;
     Some(renewal_time(&chain, end_of(chain.first()?)?))
 }
 
+/// The time at which a third of the CA's lifetime is left. The backdating is not part of that lifetime.
 fn renewal_time(chain: &[CertificateDer<'_>], not_after: UnixTime) -> UnixTime {
     let certificate = chain.first().and_then(|der| parse_x509(der).ok());
     let not_before = certificate.map_or(0, |x509| x509.validity().not_before.timestamp().unsigned_abs());
-    let life = not_after.as_secs().saturating_sub(not_before + ca::BACKDATE.as_secs());
-    UnixTime::since_unix_epoch(Duration::from_secs(not_after.as_secs() - life / 3))
+    let lifetime = not_after.as_secs().saturating_sub(not_before + ca::BACKDATE.as_secs());
+    UnixTime::since_unix_epoch(Duration::from_secs(not_after.as_secs() - lifetime / 3))
 }
 
 /// Decodes the extension that names a CA's coordinator.
 pub(super) fn coordinator_from_der(der: &[u8]) -> Result<NodeId, InvalidCertificate> {
     let (rest, text) = Utf8String::from_der(der).map_err(|_| InvalidCertificate::Coordinator)?;
-    let node = rest.is_empty().then(|| text.string().parse().ok()).flatten();
-    node.ok_or(InvalidCertificate::Coordinator)
+    if !rest.is_empty() {
+        return Err(InvalidCertificate::Coordinator);
+    }
+    text.string().parse().map_err(|_| InvalidCertificate::Coordinator)
 }
 
 impl Ca {
@@ -89,7 +92,7 @@ impl Ca {
     }
 
     /// Proves possession of the CA's key: a certificate for `holder` that is valid for a day, with its chain, DER.
-    fn prove(&self, holder: &SpiffeId, now: UnixTime) -> Result<Vec<Vec<u8>>, CaError> {
+    fn prove_possession(&self, holder: &SpiffeId, now: UnixTime) -> Result<Vec<Vec<u8>>, CaError> {
         let validity = Validity::days(now, 1)?;
         let leaf = self.issue(&LeafRequest {
             spiffe: holder.clone(),
@@ -133,8 +136,8 @@ impl Ca {
             ExtendedKeyUsagePurpose::Other(token_signing_oid()),
         ];
         params.subject_alt_names = vec![ca::uri_san(&format!("spiffe://{cluster}"))?];
-        let shown = |id: &str| id.chars().take(SHOWN).collect::<String>();
-        let name = format!("p2p-core cluster {} CA of {}", shown(cluster.as_str()), shown(node.as_str()));
+        let shorten = |id: &str| id.chars().take(COMMON_NAME_ID_CHARS).collect::<String>();
+        let name = format!("p2p-core cluster {} CA of {}", shorten(cluster.as_str()), shorten(node.as_str()));
         params.distinguished_name = ca::common_name(&name);
         let value = Utf8String::from(node.as_str()).to_der_vec().map_err(|_| CaError::PublicKey)?;
         params.custom_extensions.push(CustomExtension::from_oid_content(&coordinator_oid(), value));
@@ -150,7 +153,7 @@ pub(crate) struct PendingCa {
 }
 
 impl PendingCa {
-    /// The key of an earlier attempt, or a new one, durable when this returns; with the signing request for `node`'s
+    /// Loads the key of an earlier attempt or durably stores a new key, and creates the signing request for `node`'s
     /// CA. Refuses to start if there already is a CA key.
     ///
     /// # Errors
@@ -160,12 +163,12 @@ impl PendingCa {
         if files.ca_key.exists() {
             return Err(EnrolledError::CaKeyExists(files.ca_key.clone()));
         }
-        let path = pending(&files.ca_key);
+        let path = pending_key_path(&files.ca_key);
         let key_pem = if path.exists() {
             String::from_utf8_lossy(&pem::read(&path)?).into_owned()
         } else {
             let pem = crate::key::generate()?.serialize_pem();
-            write_all(vec![NewFile::key(path.clone(), pem.clone(), false)])?;
+            write_all(vec![NewFile::key(path.clone(), pem.clone(), IfExists::Fail)])?;
             pem
         };
         let unusable = |reason| EnrolledError::PendingKey { path: path.clone(), reason };
@@ -193,11 +196,12 @@ impl PendingCa {
         trust: &Trust,
         now: UnixTime,
     ) -> Result<String, EnrolledError> {
-        check(&self.key_pem, chain, node, trust, now)
+        check_own_ca(&self.key_pem, chain, node, trust, now)
     }
 }
 
-fn check(
+/// Checks that `chain` and `key_pem` form a CA of `node` that `trust` accepts. Returns the chain as PEM.
+fn check_own_ca(
     key_pem: &str,
     chain: &[Vec<u8>],
     node: &NodeId,
@@ -211,7 +215,7 @@ fn check(
         return Err(EnrolledError::OtherCoordinator { node: node.clone() });
     }
     let spiffe = SpiffeId::new(trust.cluster_id().clone(), Role::Coordinator, node.clone());
-    trust.verify(&own.prove(&spiffe, now)?, Usage::Server, now)?;
+    trust.verify(&own.prove_possession(&spiffe, now)?, Usage::Server, now)?;
     Ok(pem)
 }
 
@@ -227,13 +231,13 @@ impl OwnCa {
     ///
     /// # Errors
     ///
-    /// If it exists but cannot be read.
+    /// If the CA exists but cannot be read.
     pub fn load(files: &IdentityFiles, holder: &SpiffeId, now: UnixTime) -> Result<Option<Self>, CaError> {
         if !files.issuer_cert().exists() || holder.role != Role::Coordinator {
             return Ok(None);
         }
         let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
-        Ok(Some(Self { proof: ca.prove(holder, now)?, ca }))
+        Ok(Some(Self { proof: ca.prove_possession(holder, now)?, ca }))
     }
 
     /// A certificate that the CA has just issued for its holder, with its chain, DER.
@@ -241,27 +245,27 @@ impl OwnCa {
         &self.proof
     }
 
-    /// Whether two thirds of its validity have passed.
+    /// Whether two thirds of the CA's validity have passed.
     pub fn is_old(&self, now: UnixTime) -> bool {
         self.renewal_time() < now
     }
 
-    /// When it is due to be reissued.
+    /// When the CA is due to be reissued.
     pub fn renewal_time(&self) -> UnixTime {
         renewal_time(self.ca.chain(), self.ca.not_after())
     }
 
-    /// Whether it is below a root other than the issuing one.
+    /// Whether the CA is below another root than the issuing root of `bundle`.
     pub fn is_below_another(&self, bundle: &Bundle, now: UnixTime) -> bool {
         !leads_to(&self.proof, bundle.cluster_id(), &bundle.roots()[0], now)
     }
 }
 
-/// Replaces the certificate of a coordinator's own CA with a new one for the same key.
+/// Replaces the certificate of a coordinator's own CA with a new certificate for the same key.
 ///
 /// # Errors
 ///
-/// If `trust` would reject certificates issued with it, or if writing fails; the old one is kept.
+/// If `trust` would reject certificates issued with it, or if writing fails; the old certificate then stays.
 pub fn install(
     files: &IdentityFiles,
     own: &OwnCa,
@@ -270,8 +274,8 @@ pub fn install(
     now: UnixTime,
 ) -> Result<(), EnrolledError> {
     let node = own.ca.coordinator().ok_or(EnrolledError::NoCa)?;
-    let pem = check(&own.ca.key_pem(), chain, node, trust, now)?;
-    write_all(vec![NewFile::certificate(files.issuer_cert(), pem, true)])?;
+    let pem = check_own_ca(&own.ca.key_pem(), chain, node, trust, now)?;
+    write_all(vec![NewFile::certificate(files.issuer_cert(), pem, IfExists::Replace)])?;
     Ok(())
 }
 
@@ -282,9 +286,10 @@ impl fmt::Debug for PendingCa {
 }
 
 /// Completes a join that was interrupted when the CA's certificate was in place but its key still had its temporary
-/// name. Returns whether there was one.
+/// name. Returns whether there was such a join.
 pub(super) fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
-    let (path, cert) = (pending(&files.ca_key), files.issuer_cert());
+    let path = pending_key_path(&files.ca_key);
+    let cert = files.issuer_cert();
     if !cert.exists() || files.ca_key.exists() || !path.exists() {
         return Ok(false);
     }
@@ -298,7 +303,8 @@ pub(super) fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
     Ok(true)
 }
 
-fn pending(ca_key: &Path) -> PathBuf {
+/// The temporary path of the CA's key during a join.
+fn pending_key_path(ca_key: &Path) -> PathBuf {
     let mut name = ca_key.as_os_str().to_owned();
     name.push(".joining");
     PathBuf::from(name)

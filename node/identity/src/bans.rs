@@ -1,5 +1,5 @@
 //! Bans: nodes that were evicted, and former holders of an id that was handed over. Certificates of evicted nodes, and
-//! those that their CAs issued, are not trusted.
+//! certificates that their CAs issued, are not trusted.
 
 use super::PeerCertificate;
 use arc_swap::ArcSwap;
@@ -9,12 +9,12 @@ use std::{
     sync::Arc,
 };
 
-/// The evicted nodes and handed-over ids, each set replaced as a whole. All clones share them, so certificate
-/// verification follows every change. Empty at first; kept when certificates are reloaded.
+/// The evicted nodes and handed-over ids, each set replaced as a whole. All clones share the sets, so certificate
+/// verification follows every change. The sets are empty at first, and survive reloads of certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Bans {
     evicted: Arc<ArcSwap<BTreeSet<NodeId>>>,
-    /// For each id that was handed over, when its present holder obtained it, in Unix seconds.
+    /// For each id that was handed over, when its current holder obtained it, in Unix seconds.
     held_since: Arc<ArcSwap<BTreeMap<NodeId, u64>>>,
     /// For each revoked admin, the Unix time before which its certificates are void.
     admins: Arc<ArcSwap<BTreeMap<NodeId, u64>>>,
@@ -26,15 +26,14 @@ impl Bans {
         self.evicted.store(Arc::new(nodes));
     }
 
-    /// Replaces the handed-over ids, each with the Unix time at which its present holder obtained it. Returns the
-    /// previous ones.
+    /// Replaces the handed-over ids, each with the Unix time at which its current holder obtained it. Returns the previous map.
     // A handover names a time, not keys. Naming the new key would void certificates that are made by hand later, and
-    // naming the old keys would miss unknown ones.
+    // naming the old keys would miss unknown keys.
     pub fn hand_over(&self, held_since: BTreeMap<NodeId, u64>) -> Arc<BTreeMap<NodeId, u64>> {
         self.held_since.swap(Arc::new(held_since))
     }
 
-    /// When the present holder of a worker's id obtained it, in Unix seconds; 0 if the id was never handed over.
+    /// When the current holder of a worker's id obtained it, in Unix seconds; 0 if the id was never handed over.
     pub fn held_since(&self, node: &NodeId) -> u64 {
         self.held_since.load().get(node).copied().unwrap_or(0)
     }
@@ -75,12 +74,15 @@ impl Bans {
     /// The banned node that a certificate depends on: its holder if it was evicted or has lost its id, or an evicted voucher.
     pub fn banned_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
         let id = &certificate.spiffe;
+        // A certificate is void if it predates the revocation of its admin, or the handover of its id.
         let valid_from = if id.role == Role::Admin { &self.admins } else { &self.held_since };
         if valid_from.load().get(&id.name).is_some_and(|from| certificate.held_since.as_secs() < *from) {
             return Some(id.name.clone());
         }
-        let holder = Some(id).filter(|id| names_a_node(id.role)).map(|id| &id.name);
-        holder.into_iter().chain(&certificate.vouchers).find(|node| self.contains(node)).cloned()
+        if names_a_node(id.role) && self.contains(&id.name) {
+            return Some(id.name.clone());
+        }
+        certificate.vouchers.iter().find(|voucher| self.contains(voucher)).cloned()
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     error::IdentityError,
     files::{GenerateError, ca_files, cluster_of, load_ca, node_sans},
     local::IdentityFiles,
-    write::{NewFile, write_all},
+    write::{IfExists, NewFile, write_all},
 };
 use p2p_types::{ClusterId, NodeId, Role, SpiffeId};
 use rustls_pki_types::UnixTime;
@@ -48,29 +48,32 @@ pub enum Created {
 
 /// How a starting node gets its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum CertificateSource {
     /// Certificate and key already exist.
-    Nothing,
+    Existing,
     /// Redeem the join token.
     Join,
-    /// Issue it with the coordinator's CA.
+    /// Issue the certificate with the coordinator's CA.
     Issue,
-    /// Create a self-signed one.
-    StandAlone,
+    /// Create a self-signed certificate.
+    SelfSign,
 }
 
-/// What the node needs, as far as the policy allows it.
-pub(super) fn need(files: &IdentityFiles, policy: &BootstrapPolicy) -> Result<Need, IdentityError> {
+/// How the node gets its certificate. Fails if it has no certificate, and `policy` allows no way to get one.
+pub(super) fn certificate_source(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+) -> Result<CertificateSource, IdentityError> {
     if files.are_there()? {
-        return Ok(Need::Nothing);
+        return Ok(CertificateSource::Existing);
     }
     let has_ca = policy.coordinator && files.ca_key.exists();
     if policy.has_join_token && !has_ca {
-        Ok(Need::Join)
+        Ok(CertificateSource::Join)
     } else if policy.coordinator {
-        Ok(Need::Issue)
+        Ok(CertificateSource::Issue)
     } else if !policy.ssl_verify {
-        Ok(Need::StandAlone)
+        Ok(CertificateSource::SelfSign)
     } else {
         Err(IdentityError::NoCertificate { node: policy.node_id.clone(), path: files.cert.clone() })
     }
@@ -78,23 +81,23 @@ pub(super) fn need(files: &IdentityFiles, policy: &BootstrapPolicy) -> Result<Ne
 
 /// Makes sure that the node has a certificate, unless it first has to enrol. Never overwrites a file.
 ///
-/// A coordinator creates its certificate, and a CA if there is none. A worker enrols if it has a join token, and signs
+/// A coordinator creates its certificate, and a CA if no CA exists. A worker enrols if it has a join token, and signs
 /// its own certificate if `ssl_verify` is off; otherwise the error says what to run.
 pub fn ensure(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
 ) -> Result<Created, IdentityError> {
-    match need(files, policy)? {
-        Need::Nothing => {
+    match certificate_source(files, policy)? {
+        CertificateSource::Existing => {
             if let Err(error) = files.check_replaceable() {
                 p2p_types::warn!(%error, "one file has two purposes");
             }
             Ok(Created::Nothing)
         }
-        Need::Join => Ok(Created::MustEnrol),
-        Need::Issue => issue_for_coordinator(files, policy, now),
-        Need::StandAlone => stand_alone(files, policy, now),
+        CertificateSource::Join => Ok(Created::MustEnrol),
+        CertificateSource::Issue => issue_for_coordinator(files, policy, now),
+        CertificateSource::SelfSign => start_standalone(files, policy, now),
     }
 }
 
@@ -103,28 +106,7 @@ fn issue_for_coordinator(
     policy: &BootstrapPolicy,
     now: UnixTime,
 ) -> Result<Created, IdentityError> {
-    let made = || -> Result<Created, GenerateError> {
-        files.check_replaceable()?;
-        let validity = Validity::days(now, DAYS)?;
-        let existing = load_ca(&files.ca_cert, &files.ca_key)?;
-        let cluster = cluster_of(policy.cluster_id.as_ref(), existing.as_ref());
-        let new_ca = existing.is_none();
-        let ca = match existing {
-            Some(ca) => ca,
-            None => super::Ca::generate(&cluster, validity)?,
-        };
-        ca.check(&cluster, now)?;
-        let issued = ca.issue(&leaf(policy, cluster, Role::Coordinator, validity))?;
-        let mut new = Vec::new();
-        if new_ca {
-            new.extend(ca_files(&ca, files.ca_cert.clone(), files.ca_key.clone()));
-        }
-        new.push(NewFile::key(files.key.clone(), issued.key_pem, false));
-        new.push(NewFile::certificate(files.cert.clone(), issued.cert_pem, false));
-        write_all(new)?;
-        Ok(Created::Certificate { new_ca })
-    };
-    let created = made()?;
+    let created = write_coordinator_files(files, policy, now)?;
     p2p_types::info!(?created, cert = %files.cert.display(), "coordinator issued its own certificate");
     if created == (Created::Certificate { new_ca: true }) {
         p2p_types::warn!(
@@ -136,21 +118,39 @@ fn issue_for_coordinator(
     Ok(created)
 }
 
-fn stand_alone(
+/// Issues the coordinator's certificate with the existing CA or a new CA, and writes the new files.
+fn write_coordinator_files(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+    now: UnixTime,
+) -> Result<Created, GenerateError> {
+    files.check_replaceable()?;
+    let validity = Validity::days(now, DAYS)?;
+    let existing = load_ca(&files.ca_cert, &files.ca_key)?;
+    let cluster = cluster_of(policy.cluster_id.as_ref(), existing.as_ref());
+    let new_ca = existing.is_none();
+    let ca = match existing {
+        Some(ca) => ca,
+        None => super::Ca::generate(&cluster, validity)?,
+    };
+    ca.check(&cluster, now)?;
+    let issued = ca.issue(&leaf_request(policy, cluster, Role::Coordinator, validity))?;
+    let mut new_files = Vec::new();
+    if new_ca {
+        new_files.extend(ca_files(&ca, files.ca_cert.clone(), files.ca_key.clone()));
+    }
+    new_files.push(NewFile::key(files.key.clone(), issued.key_pem, IfExists::Fail));
+    new_files.push(NewFile::certificate(files.cert.clone(), issued.cert_pem, IfExists::Fail));
+    write_all(new_files)?;
+    Ok(Created::Certificate { new_ca })
+}
+
+fn start_standalone(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
 ) -> Result<Created, IdentityError> {
-    let made = || -> Result<(), GenerateError> {
-        let cluster = cluster_of(policy.cluster_id.as_ref(), None);
-        let issued = self_signed(&leaf(policy, cluster, Role::Worker, Validity::days(now, DAYS)?))?;
-        write_all(vec![
-            NewFile::key(files.key.clone(), issued.key_pem, false),
-            NewFile::certificate(files.cert.clone(), issued.cert_pem, false),
-        ])?;
-        Ok(())
-    };
-    made()?;
+    write_self_signed(files, policy, now)?;
     p2p_types::warn!(
         cert = %files.cert.display(),
         "ssl_verify is off and there was no certificate: created a self-signed one that no other node trusts; this \
@@ -159,7 +159,21 @@ fn stand_alone(
     Ok(Created::SelfSigned)
 }
 
-fn leaf(policy: &BootstrapPolicy, cluster: ClusterId, role: Role, validity: Validity) -> LeafRequest {
+fn write_self_signed(
+    files: &IdentityFiles,
+    policy: &BootstrapPolicy,
+    now: UnixTime,
+) -> Result<(), GenerateError> {
+    let cluster = cluster_of(policy.cluster_id.as_ref(), None);
+    let issued = self_signed(&leaf_request(policy, cluster, Role::Worker, Validity::days(now, DAYS)?))?;
+    write_all(vec![
+        NewFile::key(files.key.clone(), issued.key_pem, IfExists::Fail),
+        NewFile::certificate(files.cert.clone(), issued.cert_pem, IfExists::Fail),
+    ])?;
+    Ok(())
+}
+
+fn leaf_request(policy: &BootstrapPolicy, cluster: ClusterId, role: Role, validity: Validity) -> LeafRequest {
     LeafRequest {
         spiffe: SpiffeId::new(cluster, role, policy.node_id.clone()),
         sans: node_sans(&policy.node_id, &policy.sans),

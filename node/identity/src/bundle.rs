@@ -1,9 +1,9 @@
 //! The trust bundle: the roots that a cluster trusts, with a serial, signed by a root of the previous bundle.
 //!
 //! The first root issues; the others stay trusted as long as certificates below them are in use. A bundle is signed
-//! with every root key that its creator has, so that nodes that know only the old root can follow, as well as those
-//! that were set up with only the new one. The signature is ECDSA P-256 / SHA-256 over `"p2p.v1.TrustBundle\0"` and the
-//! encoded body, so no other signature of a root can pass for one.
+//! with every root key that its creator has, so that nodes that know only the old root can follow, as well as nodes that were set
+//! up with only the new root. The signature is ECDSA P-256 / SHA-256 over `"p2p.v1.TrustBundle\0"` and the encoded body, so no
+//! other signature of a root can pass for the signature of a bundle.
 
 use super::{
     ca::Ca,
@@ -24,15 +24,16 @@ pub(crate) const MAX_BUNDLE_ROOTS: usize = 8;
 /// The maximum length of the encoded body, in bytes.
 pub(crate) const MAX_BODY_LEN: usize = 64 * 1024;
 
-const CONTEXT: &[u8] = b"p2p.v1.TrustBundle\0";
+/// The prefix of the signed message.
+const SIGNATURE_CONTEXT: &[u8] = b"p2p.v1.TrustBundle\0";
 
 /// Why a bundle was rejected. The current trust is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleError {
-    /// It does not decode, or is not well-formed.
+    /// The bundle does not decode, or is not well-formed.
     #[error("the trust bundle is malformed: {0}")]
     Malformed(&'static str),
-    /// It belongs to another cluster.
+    /// The bundle belongs to another cluster.
     #[error("the trust bundle is cluster {theirs}'s, this is cluster {ours}")]
     OtherCluster {
         /// The bundle's cluster.
@@ -43,7 +44,7 @@ pub enum BundleError {
     /// There are two bundles with the same serial, created independently with a root's key.
     #[error("there already is another trust bundle with serial {0}; two rotations were run at the same time")]
     OtherContent(u64),
-    /// None of our roots signed it.
+    /// No trusted root signed the bundle.
     #[error("trust bundle {0} is signed by no root that is trusted here")]
     Signature(u64),
     /// Our own certificate would no longer be trusted.
@@ -120,7 +121,7 @@ impl Bundle {
             roots: roots.iter().map(bytes).collect(),
         };
         let body = Bytes::from(body.encode_to_vec());
-        let message = [CONTEXT, &body].concat();
+        let message = [SIGNATURE_CONTEXT, &body].concat();
         let sign = |signer: &&RootKey| TrustBundleSignature {
             signer_root: bytes(&signer.root),
             signature: signer.key.sign(&message).into(),
@@ -169,12 +170,12 @@ impl Bundle {
         &self.cluster
     }
 
-    /// The serial; a bundle with a higher one replaces the current bundle.
+    /// The serial; a bundle with a higher serial replaces the current bundle.
     pub(crate) fn serial(&self) -> u64 {
         self.serial
     }
 
-    /// The roots; the first one issues.
+    /// The roots; the first root issues.
     pub(crate) fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
     }
@@ -184,13 +185,14 @@ impl Bundle {
         &self.wire
     }
 
-    /// Whether one of `roots` signed it.
+    /// Whether one of `roots` signed the bundle.
     pub(crate) fn is_signed_by(&self, roots: &[CertificateDer<'_>]) -> bool {
-        let message = [CONTEXT, &self.wire.body].concat();
+        let message = [SIGNATURE_CONTEXT, &self.wire.body].concat();
         self.wire.signatures.iter().any(|signed| {
-            let known = roots.iter().find(|root| root.as_ref() == signed.signer_root.as_ref());
-            known
-                .and_then(|root| certificate::ca_key_of(root))
+            let Some(root) = roots.iter().find(|root| root.as_ref() == signed.signer_root.as_ref()) else {
+                return false;
+            };
+            certificate::ca_key_of(root)
                 .is_some_and(|public_key| key::verify(&public_key, &message, &signed.signature))
         })
     }
@@ -220,8 +222,8 @@ pub fn leads_to_for<C: AsRef<[u8]>>(
     usage: Usage,
     now: UnixTime,
 ) -> bool {
-    let alone = Trust::new(cluster.clone(), vec![root.clone()]);
-    alone.is_ok_and(|trust| match trust.verify(chain, usage, now) {
+    let Ok(trust) = Trust::new(cluster.clone(), vec![root.clone()]) else { return false };
+    match trust.verify(chain, usage, now) {
         Ok(_) | Err(TrustError::Expired(_) | TrustError::NotYetValid(_)) => true,
         Err(
             TrustError::NoCertificate
@@ -235,5 +237,5 @@ pub fn leads_to_for<C: AsRef<[u8]>>(
             | TrustError::Chain { .. }
             | TrustError::Signature(_),
         ) => false,
-    })
+    }
 }

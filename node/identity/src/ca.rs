@@ -87,7 +87,7 @@ pub enum CaError {
     /// The grant does not encode.
     #[error(transparent)]
     Grant(#[from] InvalidGrant),
-    /// The public key is not one that certificates are issued for.
+    /// The public key is malformed, or of a kind that gets no certificates.
     #[error("the public key is malformed or of an unsupported kind")]
     PublicKey,
     /// rcgen or its randomness failed, or nodes would refuse the result.
@@ -96,14 +96,16 @@ pub enum CaError {
 }
 
 impl CaError {
-    /// Nodes would refuse the certificate. It has no variant of its own, because callers may match on all of them.
-    pub(super) fn unacceptable(why: String) -> Self {
-        Self::Make(rcgen::Error::X509(why))
+    /// The error for a certificate that nodes would refuse. It has no variant of its own, because callers may match on all
+    /// variants.
+    pub(super) fn unacceptable(reason: String) -> Self {
+        Self::Make(rcgen::Error::X509(reason))
     }
 }
 
+/// The message of `error`; for [`CaError::unacceptable`], the bare reason.
 fn cause(error: &rcgen::Error) -> String {
-    if let rcgen::Error::X509(why) = error { why.clone() } else { error.to_string() }
+    if let rcgen::Error::X509(reason) = error { reason.clone() } else { error.to_string() }
 }
 
 /// The validity period of a certificate, both ends inclusive.
@@ -124,12 +126,12 @@ impl Validity {
         Ok(Self::lasting(now, Duration::from_secs(u64::from(days) * 24 * 60 * 60)))
     }
 
-    /// `life` from `now`, backdated by one hour against clock skew.
-    pub fn lasting(now: UnixTime, life: Duration) -> Self {
+    /// `lifetime` from `now`, backdated by one hour against clock skew.
+    pub fn lasting(now: UnixTime, lifetime: Duration) -> Self {
         let now = Duration::from_secs(now.as_secs());
         Self {
             not_before: UnixTime::since_unix_epoch(now.saturating_sub(BACKDATE)),
-            not_after: UnixTime::since_unix_epoch(now.saturating_add(life)),
+            not_after: UnixTime::since_unix_epoch(now.saturating_add(lifetime)),
         }
     }
 
@@ -185,6 +187,13 @@ impl fmt::Debug for Issued {
     }
 }
 
+/// A certificate that a CA has just signed.
+struct SignedLeaf {
+    certificate: CertificateDer<'static>,
+    /// The last second of validity, after clamping to the CA's validity.
+    not_after: UnixTime,
+}
+
 /// A certificate authority: certificate and key. Its `Debug` output does not show the key.
 #[derive(Debug)]
 pub struct Ca {
@@ -195,8 +204,8 @@ pub struct Ca {
     not_after: UnixTime,
     issuer: Issuer<'static, KeyPair>,
     anchor: Anchor,
-    /// The certificates to append to each one that it issues: none for a root, otherwise its own and those above it
-    /// without the root.
+    /// The certificates to append to each issued certificate. Empty for a root; otherwise this CA and the CAs above it, without
+    /// the root.
     chain: Vec<CertificateDer<'static>>,
     pub(super) path_len: Option<u32>,
     pub(super) coordinator: Option<NodeId>,
@@ -214,8 +223,8 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![uri_san(&format!("spiffe://{cluster}"))?];
         // RFC 5280 limits common names to 64 characters; the URI SAN contains the whole id.
-        let shown: String = cluster.as_str().chars().take(40).collect();
-        params.distinguished_name = common_name(&format!("p2p-core cluster {shown} CA"));
+        let short_id: String = cluster.as_str().chars().take(40).collect();
+        params.distinguished_name = common_name(&format!("p2p-core cluster {short_id} CA"));
         let cert_pem = params.self_signed(&key)?.pem();
         Self::from_pem(&cert_pem, &key.serialize_pem())
     }
@@ -243,17 +252,18 @@ impl Ca {
         Ok(Self { chain: pem::certificates(chain_pem.as_bytes())?, ..ca })
     }
 
-    /// Reads a CA from PEM. Of several certificates, as during a rotation, the one that matches the key is used; it
-    /// must be a CA's. External CAs may have any kind of key that rcgen can sign with, and need not name a cluster.
+    /// Reads a CA from PEM. Of several certificates, as during a rotation, the certificate that matches the key is used; it must
+    /// be a CA certificate. External CAs may have any kind of key that rcgen can sign with, and need not name a cluster.
     pub(crate) fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, CaError> {
-        let mut all = pem::certificates(cert_pem.as_bytes())?;
+        let mut certificates = pem::certificates(cert_pem.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).ok();
-        let is_its = |der: &CertificateDer<'_>| {
-            let x509 = certificate::parse_x509(der).ok();
-            x509.zip(key.as_ref()).is_some_and(|(x509, key)| key_matches(key, x509.public_key().raw))
+        let matches_key = |der: &CertificateDer<'_>| {
+            let Some(key) = &key else { return false };
+            certificate::parse_x509(der).is_ok_and(|x509| key_matches(key, x509.public_key().raw))
         };
-        let index = all.iter().position(is_its).unwrap_or(0);
-        let der = all.swap_remove(index);
+        // Without a match, the first certificate is used, so that the checks below report what is wrong.
+        let index = certificates.iter().position(matches_key).unwrap_or(0);
+        let der = certificates.swap_remove(index);
         let x509 = certificate::parse_x509(&der)?;
         let subject = x509.subject().to_string();
         let may_sign = x509.key_usage().ok().flatten().is_none_or(|usage| usage.value.key_cert_sign());
@@ -289,7 +299,7 @@ impl Ca {
         self.issuer.key().serialize_pem()
     }
 
-    /// The certificates to append to each one that it issues, up to but not including the root; empty for a root.
+    /// The certificates to append to each issued certificate, up to but not including the root; empty for a root.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
@@ -341,8 +351,8 @@ impl Ca {
     /// left out, since nodes would refuse the whole certificate.
     pub fn issue(&self, request: &LeafRequest) -> Result<Issued, CaError> {
         let key = crate::key::generate()?;
-        let (certificate, not_after) = self.sign(request, None, &key)?;
-        let mut issued = issued(certificate, &key, not_after);
+        let SignedLeaf { certificate, not_after } = self.sign(request, None, &key)?;
+        let mut issued = with_key(certificate, &key, not_after);
         issued.cert_pem.extend(self.chain.iter().map(|der| pem::to_text(der)));
         Ok(issued)
     }
@@ -368,7 +378,7 @@ impl Ca {
         public_key: &[u8],
     ) -> Result<CertificateDer<'static>, CaError> {
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| CaError::PublicKey)?;
-        Ok(self.sign(request, held_since, &key)?.0)
+        Ok(self.sign(request, held_since, &key)?.certificate)
     }
 
     /// The names of `request` that the CA's constraints forbid. Each is tried in a certificate that is thrown away, so that
@@ -379,6 +389,7 @@ impl Ca {
             return Ok(forbidden);
         }
         let key = crate::key::generate()?;
+        // If a certificate without names fails too, the names are not the cause, and that error is returned.
         self.sign_and_verify(&LeafRequest { sans: Vec::new(), ..request.clone() }, None, &key)?;
         for name in &request.sans {
             let trial = LeafRequest { sans: vec![name.clone()], ..request.clone() };
@@ -389,12 +400,13 @@ impl Ca {
         Ok(forbidden)
     }
 
+    /// Signs a leaf for `request`, without the names that the CA's constraints forbid.
     fn sign(
         &self,
         request: &LeafRequest,
         held_since: Option<UnixTime>,
         key: &impl PublicKeyData,
-    ) -> Result<(CertificateDer<'static>, UnixTime), CaError> {
+    ) -> Result<SignedLeaf, CaError> {
         let mut permitted = request.clone();
         for name in self.forbidden_names(request)? {
             p2p_types::info!(holder = %request.spiffe, %name, "the CA does not permit a name; it is left out");
@@ -403,43 +415,53 @@ impl Ca {
         self.sign_and_verify(&permitted, held_since, key)
     }
 
+    /// Signs a leaf for `request`, and verifies it as nodes would.
     fn sign_and_verify(
         &self,
         request: &LeafRequest,
         held_since: Option<UnixTime>,
         key: &impl PublicKeyData,
-    ) -> Result<(CertificateDer<'static>, UnixTime), CaError> {
+    ) -> Result<SignedLeaf, CaError> {
         self.check(&request.spiffe.cluster, request.validity.not_before)?;
         let SpiffeId { role, name, .. } = &request.spiffe;
-        if let Some(node) = self.coordinator.as_ref().filter(|node| !ca_may_vouch(node, *role, name)) {
+        if let Some(node) = &self.coordinator
+            && !ca_may_vouch(node, *role, name)
+        {
             return Err(CaError::NotARoot(node.clone()));
         }
         let not_after = request.validity.not_after.min(self.not_after);
         let mut params = leaf_params(request, Validity { not_after, ..request.validity })?;
         if self.anchor.has_constraints() {
-            // OpenSSL holds a common name with a dot to the constraints on DNS names, unless the certificate has such a name.
+            // OpenSSL applies the constraints on DNS names to a common name with a dot, unless the certificate has a DNS name.
             params.distinguished_name = common_name(&name.as_str().replace('.', "_"));
         }
-        // Backdating would put a replacement before the revocation of its predecessor.
-        let issued = Duration::from_secs(request.validity.not_before.as_secs()) + BACKDATE;
-        let issued = (*role == Role::Admin).then(|| UnixTime::since_unix_epoch(issued).min(UnixTime::now()));
-        if let Some(since) = held_since.or(issued) {
+        if let Some(since) = held_since.or(admin_issue_time(request)) {
             let value = since.as_secs().to_der_vec().map_err(|_| CaError::Validity)?;
             params.custom_extensions.push(CustomExtension::from_oid_content(&held_since_oid(), value));
         }
         let certificate = self.sign_params(&params, key)?;
         match self.anchor.verify(&certificate, *role, request.validity.not_before) {
-            Ok(()) => Ok((certificate, not_after)),
+            Ok(()) => Ok(SignedLeaf { certificate, not_after }),
             Err(webpki::Error::NameConstraintViolation) => Err(CaError::unacceptable(format!(
                 "the name constraints of {:?} exclude {}; nodes accept only constraints on DNS names and IP addresses",
                 self.subject, request.spiffe
             ))),
-            Err(why) => Err(CaError::unacceptable(format!(
-                "nodes would refuse the certificates of {:?}: {why:?}",
+            Err(reason) => Err(CaError::unacceptable(format!(
+                "nodes would refuse the certificates of {:?}: {reason:?}",
                 self.subject
             ))),
         }
     }
+}
+
+/// When an admin's certificate is issued, without the backdating; `None` for other roles. The backdated start would put a
+/// replacement before the revocation of its predecessor.
+fn admin_issue_time(request: &LeafRequest) -> Option<UnixTime> {
+    if request.spiffe.role != Role::Admin {
+        return None;
+    }
+    let issued_at = Duration::from_secs(request.validity.not_before.as_secs()) + BACKDATE;
+    Some(UnixTime::since_unix_epoch(issued_at).min(UnixTime::now()))
 }
 
 /// Creates a standalone certificate. No CA vouches for it, so peers trust it only if they list it among their roots,
@@ -447,10 +469,10 @@ impl Ca {
 pub fn self_signed(request: &LeafRequest) -> Result<Issued, CaError> {
     let key = crate::key::generate()?;
     let certificate = leaf_params(request, request.validity)?.self_signed(&key)?;
-    Ok(issued(certificate.into(), &key, request.validity.not_after))
+    Ok(with_key(certificate.into(), &key, request.validity.not_after))
 }
 
-fn issued(der: CertificateDer<'static>, key: &KeyPair, not_after: UnixTime) -> Issued {
+fn with_key(der: CertificateDer<'static>, key: &KeyPair, not_after: UnixTime) -> Issued {
     Issued { cert_pem: pem::to_text(&der), key_pem: key.serialize_pem(), not_after, der }
 }
 

@@ -20,7 +20,7 @@ use x509_parser::{
     extensions::GeneralName,
 };
 
-/// The largest certificate that is parsed, in bytes; leaves room for a full grant.
+/// The largest certificate that is parsed, in bytes; enough for a full grant.
 pub(crate) const MAX_CERTIFICATE_LEN: usize = 32 * 1024;
 
 /// Why a certificate does not identify its holder.
@@ -70,10 +70,10 @@ pub struct PeerCertificate {
     pub not_after: UnixTime,
     /// The services that the holder may provide; `None` means all except the reserved ones.
     pub grant: Option<Grant>,
-    /// The coordinators whose own CAs the certificate depends on. After parsing alone, those that issued its
-    /// predecessors; after verification, also those whose CAs are in its chain.
+    /// The coordinators whose own CAs the certificate depends on. After parsing, the coordinators that issued its predecessors;
+    /// after verification, also the coordinators whose CAs are in its chain.
     pub vouchers: Vec<NodeId>,
-    /// When a worker obtained its id: the start of its first certificate, of which this one is a renewal. After a
+    /// When a worker obtained its id: the start of its first certificate, of which this certificate is a renewal. After a
     /// handover, it is always later than the former holder's, even in the future if a clock was ahead. For an admin,
     /// when the certificate was issued, or else its start. For other roles, whose ids cannot be handed over this way, the end of time.
     pub held_since: UnixTime,
@@ -101,7 +101,7 @@ impl PeerCertificate {
 
     /// Whether the certificate is valid at `now`.
     ///
-    /// Resumed TLS sessions are not verified again, so code that keeps a peer's certificate has to check this.
+    /// Resumed TLS sessions are not verified again, so code that retains a peer's certificate has to check this.
     pub fn is_in_time(&self, now: UnixTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }
@@ -125,27 +125,38 @@ pub(super) fn parse_x509(der: &[u8]) -> Result<X509Certificate<'_>, InvalidCerti
 
 /// The URI names.
 pub(super) fn uris<'a>(x509: &'a X509Certificate<'_>) -> Result<Vec<&'a str>, InvalidCertificate> {
-    let names = x509.subject_alternative_name().map_err(|_| InvalidCertificate::Encoding)?;
-    let names = names.map(|extension| extension.value.general_names.iter()).into_iter().flatten();
-    Ok(names.filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None }).collect())
+    let extension = x509.subject_alternative_name().map_err(|_| InvalidCertificate::Encoding)?;
+    let Some(extension) = extension else { return Ok(Vec::new()) };
+    let mut uris = Vec::new();
+    for name in &extension.value.general_names {
+        if let GeneralName::URI(uri) = name {
+            uris.push(*uri);
+        }
+    }
+    Ok(uris)
 }
 
 /// The DNS names and IP addresses, unchanged.
 pub(super) fn hosts(x509: &X509Certificate<'_>) -> (Vec<String>, Vec<IpAddr>) {
-    let (mut dns, mut ips) = (Vec::new(), Vec::new());
+    let mut dns = Vec::new();
+    let mut ips = Vec::new();
     let extension = x509.subject_alternative_name().ok().flatten();
     for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
         if let GeneralName::DNSName(name) = name {
             dns.push((*name).to_owned());
         } else if let GeneralName::IPAddress(bytes) = name {
-            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            ips.extend(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok());
+            if let Ok(v4) = <[u8; 4]>::try_from(*bytes) {
+                ips.push(IpAddr::from(v4));
+            } else if let Ok(v6) = <[u8; 16]>::try_from(*bytes) {
+                ips.push(IpAddr::from(v6));
+            }
         }
     }
     (dns, ips)
 }
 
-/// The same as [`San`]s, without non-ASCII names: those are not DNS names (RFC 5280 § 4.2.1.6) and could not be issued again.
+/// The [`hosts`] as [`San`]s, without non-ASCII names, which are not DNS names (RFC 5280 § 4.2.1.6) and could not be issued
+/// again.
 fn names(x509: &X509Certificate<'_>) -> Vec<San> {
     let (dns, ips) = hosts(x509);
     let dns = dns.into_iter().filter(|name| name.is_ascii()).map(|name| San::Dns(name.to_ascii_lowercase()));
@@ -185,8 +196,8 @@ fn vouchers(x509: &X509Certificate<'_>) -> Result<Vec<NodeId>, InvalidCertificat
     Ok(extension.map(|extension| vouchers::from_der(extension.value)).transpose()?.unwrap_or_default())
 }
 
-/// The value of the extension, or the start of the certificate's validity if it is missing. A certificate that contains
-/// it twice is refused.
+/// [`PeerCertificate::held_since`]: the value of its extension, or the start of the certificate's validity if the extension is
+/// missing. A certificate that contains the extension twice is refused.
 fn held_since(x509: &X509Certificate<'_>, role: Role) -> Result<UnixTime, InvalidCertificate> {
     if !matches!(role, Role::Worker | Role::Admin) {
         return Ok(UnixTime::since_unix_epoch(Duration::MAX));
@@ -260,7 +271,7 @@ mod tests {
     });
 
     #[test]
-    fn a_certificate_says_who_until_when_and_what() {
+    fn a_certificate_states_holder_expiry_and_grant() {
         let parsed = PeerCertificate::parse(&DAMAGED).unwrap();
         assert_eq!(parsed.spiffe.to_string(), "spiffe://c/worker/w-1");
         assert!(parsed.may_provide(&"demo.v1.Greeter".parse().unwrap()));

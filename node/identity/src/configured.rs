@@ -1,7 +1,7 @@
 //! The identity settings of a configuration, and a check whether a start could use the files that they name.
 
 use super::{
-    bootstrap::{BootstrapPolicy, Need, need},
+    bootstrap::{BootstrapPolicy, CertificateSource, certificate_source},
     ca::San,
     enrolled,
     error::IdentityError,
@@ -12,7 +12,7 @@ use p2p_config::Config;
 use rustls_pki_types::UnixTime;
 
 /// Without TLS, nothing is verified, and the certificate merely names the node.
-fn verifies(config: &Config) -> bool {
+fn verifies_peers(config: &Config) -> bool {
     config.ssl_verify && config.https_enabled
 }
 
@@ -47,7 +47,7 @@ impl Expected {
             node_id: config.node_id.clone(),
             cluster_id: config.cluster_id.clone(),
             coordinator: config.coordinator_mode,
-            may_stand_alone: !verifies(config),
+            may_stand_alone: !verifies_peers(config),
         }
     }
 }
@@ -59,46 +59,49 @@ impl BootstrapPolicy {
             node_id: config.node_id.clone(),
             cluster_id: config.cluster_id.clone(),
             coordinator: config.coordinator_mode,
-            ssl_verify: verifies(config),
+            ssl_verify: verifies_peers(config),
             has_join_token: has_join_token && config.https_enabled,
             sans: addresses(config),
         }
     }
 }
 
-/// Checks `files` as the node would on startup, without changing any. Returns notes for the operator.
+/// Checks `files` as the node would on startup, without changing any file. Returns messages for the operator.
 ///
 /// # Errors
 ///
 /// A problem that prevents the node from starting.
 pub fn usable(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<Vec<String>, IdentityError> {
     let policy = BootstrapPolicy::of(config, config.join_token_file.is_some());
-    let loaded = match need(files, &policy) {
-        Ok(Need::Nothing) => NodeIdentity::load(files, &Expected::of(config), now),
-        Ok(Need::Join | Need::StandAlone) => return Ok(Vec::new()),
-        Ok(Need::Issue) => {
-            let new_ca = load_ca(&files.ca_cert, &files.ca_key)?.is_none();
-            return Ok(new_ca.then(|| makes_a_ca(files)).into_iter().collect());
+    let loaded = match certificate_source(files, &policy) {
+        Ok(CertificateSource::Existing) => NodeIdentity::load(files, &Expected::of(config), now),
+        Ok(CertificateSource::Join | CertificateSource::SelfSign) => return Ok(Vec::new()),
+        Ok(CertificateSource::Issue) => {
+            if load_ca(&files.ca_cert, &files.ca_key)?.is_some() {
+                return Ok(Vec::new());
+            }
+            return Ok(vec![new_ca_notice(files)]);
         }
         Err(error) => Err(error),
     };
     match loaded {
         Ok(identity) => Ok(identity.warnings().iter().map(ToString::to_string).collect()),
-        // A node replaces a certificate that has expired, or is of the future.
-        Err(untimely) if untimely.valid_at().is_some() => Ok(vec![untimely.to_string()]),
+        // A node replaces a certificate that has expired, or is not valid yet.
+        Err(error) if error.valid_at().is_some() => Ok(vec![error.to_string()]),
         Err(IdentityError::Half { .. } | IdentityError::KeyMismatch { .. })
             if enrolled::is_unfinished(files) =>
         {
             Ok(vec!["a join or renewal was interrupted; the next start completes it".to_owned()])
         }
-        // A file with two purposes is the likely cause.
-        Err(error) => Err(files
-            .check_replaceable()
-            .map_or_else(|shared| crate::GenerateError::from(shared).into(), |()| error)),
+        Err(error) => match files.check_replaceable() {
+            // A file with two purposes is the likely cause, so it is reported instead.
+            Err(shared_file) => Err(crate::GenerateError::from(shared_file).into()),
+            Ok(()) => Err(error),
+        },
     }
 }
 
-fn makes_a_ca(files: &IdentityFiles) -> String {
+fn new_ca_notice(files: &IdentityFiles) -> String {
     format!(
         "there is no certificate at {} (ssl_cert_file) and no CA at {} (ssl_ca_cert_file): on startup the node will \
          create both, and with them a cluster of its own",

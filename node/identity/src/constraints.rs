@@ -15,7 +15,7 @@ impl Anchor {
         Ok(Self(anchor.to_owned()))
     }
 
-    /// Takes over the constraints of the one among `roots` that has issued `own_ca`. A coordinator's CA has none of its own.
+    /// Takes over the constraints of the root that has issued `own_ca`. A coordinator's CA has no constraints of its own.
     pub(super) fn inherit_constraints(&mut self, own_ca: &CertificateDer<'_>, roots: &[CertificateDer<'_>]) {
         let Ok(own_ca) = EndEntityCert::try_from(own_ca) else { return };
         for root in roots {

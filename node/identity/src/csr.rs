@@ -1,5 +1,5 @@
-//! Certificate signing requests (PKCS #10, RFC 2986): with one, a new node presents its public key and proves that it
-//! has the private one. Everything else in a request is ignored.
+//! Certificate signing requests (PKCS #10, RFC 2986): with a request, a new node presents its public key and proves that it has
+//! the private key. Everything else in a request is ignored.
 
 use super::key;
 use p2p_types::NodeId;
@@ -37,8 +37,8 @@ pub fn proven_key(csr: &[u8]) -> Result<Vec<u8>, InvalidCsr> {
     }
     let info = &request.certification_request_info;
     let public_key = info.subject_pki.raw;
-    let signed_so = request.signature_algorithm.algorithm.to_id_string() == ECDSA_SHA256;
-    if !signed_so || !key::verify(public_key, info.raw, &request.signature_value.data) {
+    let is_ecdsa_sha256 = request.signature_algorithm.algorithm.to_id_string() == ECDSA_SHA256;
+    if !is_ecdsa_sha256 || !key::verify(public_key, info.raw, &request.signature_value.data) {
         return Err(InvalidCsr::Signature);
     }
     Ok(public_key.to_vec())

@@ -19,7 +19,7 @@ use super::{
     pinned::pin_of,
     renewed,
     trust::{InvalidRoots, Trust, TrustError, Usage},
-    write::{NewFile, WriteError, rename, write_all},
+    write::{IfExists, NewFile, WriteError, rename, write_all},
 };
 use crate::{JoinToken, RootPin};
 use p2p_types::{NodeId, SpiffeId};
@@ -88,7 +88,7 @@ pub enum EnrolledError {
         /// The expected holder.
         expected: SpiffeId,
     },
-    /// The certificate is no improvement on the present one, and expires no later.
+    /// The certificate is no improvement on the current certificate, and expires no later.
     #[error("the new certificate expires on {}, no later than the present one; is the CA itself about to expire, or is a clock wrong?", instant::rfc3339(*.0))]
     NoGain(UnixTime),
     /// The certificate does not chain to a trusted root.
@@ -106,7 +106,7 @@ pub struct PendingKey {
 }
 
 impl PendingKey {
-    /// The key of an earlier attempt, or a new one, durable when this returns; with the signing request for `node`.
+    /// Loads the key of an earlier attempt or durably stores a new key, and creates the signing request for `node`.
     /// Refuses to start if there are trusted certificates of another cluster.
     ///
     /// # Errors
@@ -118,11 +118,11 @@ impl PendingKey {
         pins: &[RootPin],
     ) -> Result<Self, EnrolledError> {
         files.check_replaceable()?;
-        if files.ca_cert.exists() && !holds_pinned(&pem::read_certificates(&files.ca_cert)?, pins) {
+        if files.ca_cert.exists() && !contains_pinned(&pem::read_certificates(&files.ca_cert)?, pins) {
             return Err(EnrolledError::OtherCa(files.ca_cert.clone()));
         }
-        let path = pending(&files.key);
-        let (key, csr) = kept_key(&path, node)?;
+        let path = pending_key_path(&files.key);
+        let (key, csr) = load_or_create_key(&path, node)?;
         Ok(Self { path, key, csr, ca: None })
     }
 
@@ -170,21 +170,26 @@ impl PendingKey {
         if certificate.spiffe != expected {
             return Err(EnrolledError::OtherNode { found: certificate.spiffe, expected });
         }
-        let ca_pem: String = roots.iter().map(|root| pem::to_text(root)).collect();
+        let roots_pem: String = roots.iter().map(|root| pem::to_text(root)).collect();
         let trust = Trust::new(token.cluster.clone(), roots)?;
         for usage in [Usage::Client, Usage::Server] {
             trust.verify(&response.chain, usage, now)?;
         }
-        let ca = self.ca.as_ref().map(|ca| ca.check(&response.ca_chain, node, &trust, now)).transpose()?;
+        let own_ca_pem = match &self.ca {
+            Some(ca) => Some(ca.check(&response.ca_chain, node, &trust, now)?),
+            None => None,
+        };
         let chain_pem: String = response.chain.iter().map(|der| pem::to_text(der)).collect();
-        let mut new = Vec::new();
+        let mut new_files = Vec::new();
         if !files.ca_cert.exists() {
-            new.push(NewFile::certificate(files.ca_cert.clone(), ca_pem, false));
+            new_files.push(NewFile::certificate(files.ca_cert.clone(), roots_pem, IfExists::Fail));
         }
         // A leftover of an earlier attempt is useless, since its key is not in place yet; so it may be replaced.
-        new.extend(ca.map(|pem| NewFile::certificate(files.issuer_cert(), pem, true)));
-        new.push(NewFile::certificate(files.cert.clone(), chain_pem, false));
-        write_all(new)?;
+        if let Some(pem) = own_ca_pem {
+            new_files.push(NewFile::certificate(files.issuer_cert(), pem, IfExists::Replace));
+        }
+        new_files.push(NewFile::certificate(files.cert.clone(), chain_pem, IfExists::Fail));
+        write_all(new_files)?;
         if let Some(ca) = &self.ca {
             rename(ca.path(), &files.ca_key)?;
         }
@@ -197,19 +202,19 @@ impl PendingKey {
 pub struct Enrolled {
     /// DER, the node's certificate first.
     pub chain: Vec<Vec<u8>>,
-    /// DER.
+    /// DER, the cluster's roots.
     pub roots: Vec<Vec<u8>>,
     /// DER, the certificate of the coordinator's own CA first; empty for a worker.
     pub ca_chain: Vec<Vec<u8>>,
 }
 
 /// The key in `path`, created if missing, and the signing request of `node` for it.
-pub(super) fn kept_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>), EnrolledError> {
+pub(super) fn load_or_create_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>), EnrolledError> {
     let pem = if path.exists() {
         String::from_utf8_lossy(&pem::read(path)?).into_owned()
     } else {
         let pem = crate::key::generate()?.serialize_pem();
-        write_all(vec![NewFile::key(path.to_owned(), pem.clone(), false)])?;
+        write_all(vec![NewFile::key(path.to_owned(), pem.clone(), IfExists::Fail)])?;
         pem
     };
     let unusable = |reason| EnrolledError::PendingKey { path: path.to_owned(), reason };
@@ -219,24 +224,24 @@ pub(super) fn kept_key(path: &Path, node: &NodeId) -> Result<(NodeKey, Vec<u8>),
 }
 
 /// Completes an enrolment or renewal that was interrupted before its last step, when the certificate is in place but
-/// the key still has its temporary name. Returns whether there was one.
+/// the key still has its temporary name. Returns whether anything was completed.
 ///
 /// # Errors
 ///
 /// If the files cannot be read or renamed.
 pub fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
-    let ca = authority::complete(files)?;
-    let path = pending(&files.key);
-    // The file of the certificate may be that of the key, too.
+    let completed_ca = authority::complete(files)?;
+    let path = pending_key_path(&files.key);
+    // One file may hold both certificate and key, so the file's existence does not prove that the key is there.
     let has_key = !pem::sections(&files.key, "PRIVATE KEY").is_empty();
     if !files.cert.exists() || !path.exists() || has_key {
-        return Ok(renewed::complete(files)? || ca);
+        return Ok(renewed::complete(files)? || completed_ca);
     }
     let chain = pem::read_certificates(&files.cert)?;
     let key = NodeKey::from_pem(&pem::read(&path)?)
         .map_err(|reason| EnrolledError::PendingKey { path: path.clone(), reason })?;
     if !key.belongs_to(&PeerCertificate::parse(&chain[0])?.public_key) {
-        return Ok(ca);
+        return Ok(completed_ca);
     }
     rename(&path, &files.key)?;
     Ok(true)
@@ -244,15 +249,16 @@ pub fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
 
 /// Whether an enrolment or renewal is unfinished, with a key that still has its temporary name.
 pub(super) fn is_unfinished(files: &IdentityFiles) -> bool {
-    pending(&files.key).exists() || renewed::is_unfinished(files)
+    pending_key_path(&files.key).exists() || renewed::is_unfinished(files)
 }
 
-fn pending(key: &Path) -> PathBuf {
+/// The temporary path of the node's key during a join.
+fn pending_key_path(key: &Path) -> PathBuf {
     let mut name = key.as_os_str().to_owned();
     name.push(".joining");
     PathBuf::from(name)
 }
 
-fn holds_pinned(roots: &[CertificateDer<'_>], pins: &[RootPin]) -> bool {
+fn contains_pinned(roots: &[CertificateDer<'_>], pins: &[RootPin]) -> bool {
     roots.iter().any(|root| pin_of(root).is_some_and(|pin| pins.contains(&pin)))
 }

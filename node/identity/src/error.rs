@@ -24,7 +24,7 @@ pub enum WhichFile {
 }
 
 impl WhichFile {
-    /// What to do when it is missing.
+    /// What to do when the file is missing.
     pub(super) fn advice(self) -> &'static str {
         match self {
             Self::Cert | Self::Key => {
@@ -65,7 +65,7 @@ pub enum Warning {
     CertificateEnds {
         /// The node.
         node: NodeId,
-        /// When it expires.
+        /// When the certificate expires.
         not_after: UnixTime,
     },
     /// The CA's certificate expires soon, and every certificate below it as well.
@@ -76,7 +76,7 @@ pub enum Warning {
     CaEnds {
         /// `ssl_ca_cert_file`.
         path: PathBuf,
-        /// When it expires.
+        /// When the certificate expires.
         not_after: UnixTime,
     },
     /// The certificate is self-signed and not listed as trusted.
@@ -146,7 +146,7 @@ pub enum IdentityError {
         path: PathBuf,
         /// The holder of the certificate.
         found: SpiffeId,
-        /// The configured cluster, or the current one when reloading.
+        /// The configured cluster, or the current cluster when reloading.
         expected: ClusterId,
     },
     /// The certificate's role does not match `coordinator_mode`.
@@ -169,7 +169,7 @@ pub enum IdentityError {
         path: PathBuf,
         /// The holder of the certificate.
         holder: SpiffeId,
-        /// When it expired.
+        /// When the certificate expired.
         not_after: UnixTime,
     },
     /// The certificate does not verify.
@@ -214,7 +214,7 @@ pub enum IdentityError {
     Half {
         /// The file that exists.
         present: PathBuf,
-        /// The one that does not.
+        /// The file that is missing.
         missing: PathBuf,
     },
     /// A worker has no certificate.
@@ -234,7 +234,8 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// A time at which the certificate is valid, if only its period is wrong. Loaded as of then, it can still sign.
+    /// A time at which the certificate is valid, if only its period is wrong. An identity that is loaded as of that time can
+    /// still sign.
     pub fn valid_at(&self) -> Option<rustls_pki_types::UnixTime> {
         if let Self::Untrusted { reason, .. } = self
             && let crate::TrustError::NotYetValid(certificate) = &**reason

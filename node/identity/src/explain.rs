@@ -17,11 +17,11 @@ pub fn handshake(error: &io::Error) -> String {
 
 /// Explains why a TLS handshake failed, and on which side to look.
 pub(crate) fn tls(error: &Error) -> String {
-    // rustls's enums are large and non-exhaustive; variants without a text of their own keep rustls's.
+    // rustls's enums are large and non-exhaustive; variants without a message here keep the message of rustls.
     #[expect(clippy::wildcard_enum_match_arm, reason = "foreign, non-exhaustive enum")]
     match error {
-        Error::InvalidCertificate(reason) => theirs(reason),
-        Error::AlertReceived(alert) => ours(*alert),
+        Error::InvalidCertificate(reason) => peer_certificate_refused(reason),
+        Error::AlertReceived(alert) => refused_by_peer(*alert),
         Error::NoCertificatesPresented => "the peer presented no certificate".to_owned(),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the peer does not speak TLS on this port (is https_enabled: false there?)".to_owned()
@@ -35,7 +35,7 @@ pub(crate) fn tls(error: &Error) -> String {
 }
 
 /// We refused the peer's certificate.
-fn theirs(reason: &CertificateError) -> String {
+fn peer_certificate_refused(reason: &CertificateError) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "foreign, non-exhaustive enum")]
     match reason {
         CertificateError::ExpiredContext { not_after, .. } => {
@@ -66,7 +66,7 @@ fn theirs(reason: &CertificateError) -> String {
 }
 
 /// The peer refused us. With TLS 1.3 a client may learn this only at its first read.
-fn ours(alert: AlertDescription) -> String {
+fn refused_by_peer(alert: AlertDescription) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "foreign, non-exhaustive enum")]
     match alert {
         AlertDescription::CertificateExpired => {

@@ -6,7 +6,7 @@ use super::{
     ca::{Ca, CaError, Issued, LeafRequest, San, Validity, self_signed},
     certificate::PeerCertificate,
     pem,
-    write::{NewFile, WriteError, write_all},
+    write::{IfExists, NewFile, WriteError, write_all},
 };
 use p2p_types::{ClusterId, NodeId, Role, SpiffeId};
 use rustls_pki_types::UnixTime;
@@ -56,7 +56,7 @@ pub enum GenerateError {
     HalfCa {
         /// The file that exists.
         present: PathBuf,
-        /// The one that does not.
+        /// The file that is missing.
         missing: PathBuf,
     },
     /// There is no CA to issue certificates.
@@ -113,28 +113,33 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
 
     let (ca, mut files) =
         if request.self_signed { (None, Vec::new()) } else { existing_or_new_ca(request, validity)? };
-    // So far, `files` has only those of a new CA.
+    // So far, `files` is empty unless a new CA was created.
     let is_new_cluster = ca.is_none() || !files.is_empty();
     let cluster = cluster_of(request.cluster_id.as_ref(), ca.as_ref());
     if let Some(ca) = &ca {
         ca.check(&cluster, now)?;
     }
-    let issue = |leaf: &LeafRequest| ca.as_ref().map_or_else(|| self_signed(leaf), |ca| ca.issue(leaf));
+    let issue = |leaf: &LeafRequest| match &ca {
+        Some(ca) => ca.issue(leaf),
+        None => self_signed(leaf),
+    };
     for (node, role) in &request.nodes {
-        let (names, grant) =
-            replaced(&request.out, node).map(|old| (old.names, old.grant)).unwrap_or_default();
+        let (names, grant) = match existing_certificate(&request.out, node) {
+            Some(old) => (old.names, old.grant),
+            None => (Vec::new(), None),
+        };
         let sans = node_sans(node, &[request.sans.as_slice(), names.as_slice()].concat());
         let spiffe = SpiffeId::new(cluster.clone(), *role, node.clone());
         let leaf = LeafRequest { spiffe, sans, grant, vouchers: Vec::new(), validity };
         if let Some(ca) = &ca {
-            let asked = LeafRequest { sans: request.sans.clone(), ..leaf.clone() };
-            check_permitted(ca, &asked)?;
+            let requested = LeafRequest { sans: request.sans.clone(), ..leaf.clone() };
+            check_permitted(ca, &requested)?;
         }
         push_pair(&mut files, &request.out, node.as_str(), issue(&leaf)?, request.force);
     }
     if is_new_cluster {
         for (node, _) in &request.nodes {
-            let [cert, _key] = pair(&request.out, node.as_str());
+            let [cert, _key] = cert_and_key_paths(&request.out, node.as_str());
             crate::start_mark::clear(&cert)?;
         }
     }
@@ -149,14 +154,14 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
     Ok(write_all(files)?)
 }
 
-/// Fails if the CA forbids a name that the user has `asked` for. Default names are merely left out.
-fn check_permitted(ca: &Ca, asked: &LeafRequest) -> Result<(), CaError> {
-    let forbidden: Vec<String> = ca.forbidden_names(asked)?.iter().map(San::to_string).collect();
+/// Fails if the CA forbids a name that the user has `requested`. Default names are merely left out.
+fn check_permitted(ca: &Ca, requested: &LeafRequest) -> Result<(), CaError> {
+    let forbidden: Vec<String> = ca.forbidden_names(requested)?.iter().map(San::to_string).collect();
     if forbidden.is_empty() {
         return Ok(());
     }
-    let why = format!("the name constraints of {:?} do not permit {}", ca.subject(), forbidden.join(", "));
-    Err(CaError::unacceptable(why))
+    let reason = format!("the name constraints of {:?} do not permit {}", ca.subject(), forbidden.join(", "));
+    Err(CaError::unacceptable(reason))
 }
 
 /// A request for an admin's certificate and key.
@@ -184,12 +189,14 @@ pub fn issue_admin(request: &AdminRequest, now: UnixTime) -> Result<Vec<PathBuf>
         return Err(GenerateError::Reserved(request.name.clone()));
     }
     let validity = Validity::days(now, request.days)?;
-    let [cert, key] = pair(&request.out, "ca");
+    let [cert, key] = cert_and_key_paths(&request.out, "ca");
     let ca = load_ca(&cert, &key)?.ok_or(GenerateError::NoCa(cert))?;
-    let taken: Vec<PathBuf> =
-        pair(&request.out, name).into_iter().filter(|path| path.symlink_metadata().is_ok()).collect();
-    if !taken.is_empty() && !request.force {
-        return Err(GenerateError::Exists(taken));
+    let existing_files: Vec<PathBuf> = cert_and_key_paths(&request.out, name)
+        .into_iter()
+        .filter(|path| path.symlink_metadata().is_ok())
+        .collect();
+    if !existing_files.is_empty() && !request.force {
+        return Err(GenerateError::Exists(existing_files));
     }
     let cluster = cluster_of(None, Some(&ca));
     ca.check(&cluster, now)?;
@@ -205,16 +212,20 @@ pub fn issue_admin(request: &AdminRequest, now: UnixTime) -> Result<Vec<PathBuf>
 /// the host name (if they are valid DNS names), and `extra`.
 pub fn node_sans(node: &NodeId, extra: &[San]) -> Vec<San> {
     let host = sysinfo::System::host_name().ok();
-    let named =
-        [Some(node.as_str()), host.as_deref()].into_iter().flatten().filter_map(|name| name.parse().ok());
-    let local = [
+    let mut sans = vec![
         San::Dns("localhost".into()),
         San::Ip(Ipv4Addr::LOCALHOST.into()),
         San::Ip(Ipv6Addr::LOCALHOST.into()),
     ];
-    let mut seen = BTreeSet::new();
-    let all = local.into_iter().chain(named).chain(extra.iter().cloned());
-    all.filter(|san| seen.insert(san.clone())).collect()
+    for name in [Some(node.as_str()), host.as_deref()].into_iter().flatten() {
+        if let Ok(san) = name.parse::<San>() {
+            sans.push(san);
+        }
+    }
+    sans.extend_from_slice(extra);
+    let mut unique = BTreeSet::new();
+    sans.retain(|san| unique.insert(san.clone()));
+    sans
 }
 
 /// Fails for names that are reserved for the CA and its first admin, whose files are in the same directory.
@@ -230,13 +241,13 @@ pub fn check_name(node: &NodeId) -> Result<(), GenerateError> {
 }
 
 fn check_names(nodes: &[(NodeId, Role)]) -> Result<(), GenerateError> {
-    let mut seen = BTreeSet::new();
+    let mut unique = BTreeSet::new();
     for (node, role) in nodes {
         if !role.is_node() {
             return Err(GenerateError::NotANode(node.clone(), *role));
         }
         check_name(node)?;
-        if !seen.insert(node) {
+        if !unique.insert(node) {
             return Err(GenerateError::Twice(node.clone()));
         }
     }
@@ -245,36 +256,38 @@ fn check_names(nodes: &[(NodeId, Role)]) -> Result<(), GenerateError> {
 
 /// Fails if files of the nodes or the admin exist, unless `force` allows replacing them.
 fn check_free(request: &GenerateRequest) -> Result<(), GenerateError> {
-    let taken =
-        |name: &str| pair(&request.out, name).into_iter().filter(|path| path.symlink_metadata().is_ok());
-    let nodes: Vec<PathBuf> = request.nodes.iter().flat_map(|(node, _)| taken(node.as_str())).collect();
+    let existing_files = |name: &str| {
+        cert_and_key_paths(&request.out, name).into_iter().filter(|path| path.symlink_metadata().is_ok())
+    };
+    let nodes: Vec<PathBuf> =
+        request.nodes.iter().flat_map(|(node, _)| existing_files(node.as_str())).collect();
     if request.force || (nodes.is_empty() && keeps_admin(request)) {
         return Ok(());
     }
     // The admin's files are listed too, because `force` would replace them as well.
-    let all: Vec<PathBuf> = nodes.into_iter().chain(taken("admin")).collect();
+    let all: Vec<PathBuf> = nodes.into_iter().chain(existing_files("admin")).collect();
     if all.is_empty() { Ok(()) } else { Err(GenerateError::Exists(all)) }
 }
 
 /// Whether the admin's existing certificate and key are kept, because nodes are only added.
 fn keeps_admin(request: &GenerateRequest) -> bool {
-    let exists = pair(&request.out, "admin").iter().all(|path| path.exists());
+    let exists = cert_and_key_paths(&request.out, "admin").iter().all(|path| path.exists());
     exists && !request.force && !request.nodes.is_empty()
 }
 
-/// The existing certificate of the node. The new one inherits its names and its grant, or else clients would be turned
+/// The existing certificate of the node. The new certificate inherits its names and its grant, or else clients would be turned
 /// away, and the node could provide any service.
-fn replaced(out: &Path, node: &NodeId) -> Option<PeerCertificate> {
-    let [cert, _key] = pair(out, node.as_str());
+fn existing_certificate(out: &Path, node: &NodeId) -> Option<PeerCertificate> {
+    let [cert, _key] = cert_and_key_paths(out, node.as_str());
     PeerCertificate::parse(pem::read_certificates(&cert).ok()?.first()?).ok()
 }
 
-/// The CA in `request.out`, or a new one and the files to write for it.
+/// The CA in `request.out`, or a new CA and the files to write for it.
 fn existing_or_new_ca(
     request: &GenerateRequest,
     validity: Validity,
 ) -> Result<(Option<Ca>, Vec<NewFile>), GenerateError> {
-    let [cert, key] = pair(&request.out, "ca");
+    let [cert, key] = cert_and_key_paths(&request.out, "ca");
     if let Some(ca) = load_ca(&cert, &key)? {
         return Ok((Some(ca), Vec::new()));
     }
@@ -299,21 +312,27 @@ pub(super) fn load_ca(cert: &Path, key: &Path) -> Result<Option<Ca>, GenerateErr
 
 /// The files of a new CA. The key comes first, since a certificate is useless if its key was never written.
 pub(super) fn ca_files(ca: &Ca, cert: PathBuf, key: PathBuf) -> Vec<NewFile> {
-    vec![NewFile::key(key, ca.key_pem(), false), NewFile::certificate(cert, ca.cert_pem().to_owned(), false)]
+    vec![
+        NewFile::key(key, ca.key_pem(), IfExists::Fail),
+        NewFile::certificate(cert, ca.cert_pem().to_owned(), IfExists::Fail),
+    ]
 }
 
-/// The requested cluster, otherwise the CA's, otherwise the default.
-pub(super) fn cluster_of(asked: Option<&ClusterId>, ca: Option<&Ca>) -> ClusterId {
-    let known = asked.or_else(|| ca.and_then(Ca::cluster_id)).cloned();
+/// The requested cluster, otherwise the CA's cluster, otherwise the default.
+pub(super) fn cluster_of(requested: Option<&ClusterId>, ca: Option<&Ca>) -> ClusterId {
+    let known = requested.or_else(|| ca.and_then(Ca::cluster_id)).cloned();
     known.unwrap_or_else(|| DEFAULT_CLUSTER_ID.parse().expect("the default is a valid id"))
 }
 
-fn pair(out: &Path, name: &str) -> [PathBuf; 2] {
+/// The paths of the certificate and of the key of `name`.
+fn cert_and_key_paths(out: &Path, name: &str) -> [PathBuf; 2] {
     [out.join(format!("{name}_cert.pem")), out.join(format!("{name}_key.pem"))]
 }
 
-fn push_pair(files: &mut Vec<NewFile>, out: &Path, name: &str, issued: Issued, replace: bool) {
-    let [cert, key] = pair(out, name);
-    files.push(NewFile::key(key, issued.key_pem, replace));
-    files.push(NewFile::certificate(cert, issued.cert_pem, replace));
+/// Adds the key and the certificate of `name` to `files`. With `force`, they replace existing files.
+fn push_pair(files: &mut Vec<NewFile>, out: &Path, name: &str, issued: Issued, force: bool) {
+    let if_exists = if force { IfExists::Replace } else { IfExists::Fail };
+    let [cert, key] = cert_and_key_paths(out, name);
+    files.push(NewFile::key(key, issued.key_pem, if_exists));
+    files.push(NewFile::certificate(cert, issued.cert_pem, if_exists));
 }

@@ -23,7 +23,7 @@ pub struct CertificateInfo {
     pub issuer: String,
     /// The URI name, if there is exactly one; not necessarily a valid SPIFFE id.
     pub spiffe_id: Option<String>,
-    /// Its role, if it is a valid SPIFFE id.
+    /// The holder's role, if the URI is a valid SPIFFE id.
     pub role: Option<&'static str>,
     /// The cluster, also for CA certificates that name one.
     pub cluster_id: Option<ClusterId>,
@@ -49,7 +49,7 @@ pub struct CertificateInfo {
     pub key_algorithm: String,
 }
 
-/// Describes every certificate in a PEM text, without verifying any.
+/// Describes every certificate in a PEM text, without verifying them.
 ///
 /// ```
 /// use p2p_identity::{Ca, UnixTime, Validity, inspect};
@@ -101,6 +101,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// The name of the certificate's kind of key; the algorithm's OID if the kind is unknown.
 fn key_algorithm(x509: &X509Certificate<'_>) -> String {
     let key = x509.public_key();
     let algorithm = key.algorithm.algorithm.to_id_string();
@@ -204,13 +205,18 @@ pub fn verify(
     Ok(claimed)
 }
 
-/// The cluster that the roots vouch for: the claimed one, unless all of them name others.
+/// The cluster that the roots vouch for: the `claimed` cluster, unless all roots name other clusters.
 fn expected_cluster(roots: &[CertificateDer<'_>], claimed: &ClusterId) -> ClusterId {
-    let named = |root| certificate::parse_x509(root).ok().and_then(|x509| certificate::ca_cluster(&x509));
-    let clusters: Vec<Option<ClusterId>> = roots.iter().map(|root| named(root.as_ref())).collect();
-    let fits = |cluster: &Option<ClusterId>| cluster.as_ref().is_none_or(|cluster| cluster == claimed);
-    match clusters.iter().flatten().next() {
-        Some(other) if !clusters.iter().any(fits) => other.clone(),
-        Some(_) | None => claimed.clone(),
+    let mut first_other = None;
+    for root in roots {
+        let named = certificate::parse_x509(root).ok().and_then(|x509| certificate::ca_cluster(&x509));
+        // A root that names no cluster vouches for any cluster.
+        if named.as_ref().is_none_or(|cluster| cluster == claimed) {
+            return claimed.clone();
+        }
+        if first_other.is_none() {
+            first_other = named;
+        }
     }
+    first_other.unwrap_or_else(|| claimed.clone())
 }

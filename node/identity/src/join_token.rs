@@ -72,9 +72,12 @@ impl TokenId {
 impl FromStr for TokenId {
     type Err = InvalidTokenId;
     fn from_str(text: &str) -> Result<Self, InvalidTokenId> {
-        let digits =
-            text.len() == 32 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
-        let bits = u128::from_str_radix(text, 16).ok().filter(|_| digits).ok_or(InvalidTokenId)?;
+        // `from_str_radix` by itself would also accept upper case and a plus sign.
+        let is_lower_hex = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
+        if text.len() != 32 || !is_lower_hex {
+            return Err(InvalidTokenId);
+        }
+        let bits = u128::from_str_radix(text, 16).map_err(|_| InvalidTokenId)?;
         Ok(Self(bits.to_be_bytes()))
     }
 }
@@ -132,9 +135,9 @@ pub type RootPin = [u8; 32];
 /// A join token with its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Its public name.
+    /// The token's public name.
     pub id: TokenId,
-    /// Its secret.
+    /// The token's secret.
     pub secret: TokenSecret,
     /// The accepted roots of the coordinator's certificate, 1 to [`MAX_PINS`].
     pub pins: Vec<RootPin>,
@@ -144,9 +147,9 @@ pub struct JoinToken {
     pub coordinators: Vec<SeedAddress>,
     /// The role that the certificate will grant; always a node's.
     pub role: Role,
-    /// The only node that may redeem it, if restricted.
+    /// The only node that may redeem the token, if restricted.
     pub node: Option<NodeId>,
-    /// The last second in which it can be redeemed.
+    /// The last second in which the token can be redeemed.
     pub expires: UnixTime,
 }
 
@@ -173,22 +176,27 @@ impl FromStr for JoinToken {
         if text.len() > MAX_TOKEN_LEN {
             return Err(InvalidJoinToken::TooLong);
         }
-        let encoded = text.strip_prefix(PREFIX).ok_or(match text.starts_with("p2pjoin") {
-            true => InvalidJoinToken::Version,
-            false => InvalidJoinToken::Prefix,
-        })?;
+        let Some(encoded) = text.strip_prefix(PREFIX) else {
+            let is_other_version = text.starts_with("p2pjoin");
+            return Err(if is_other_version { InvalidJoinToken::Version } else { InvalidJoinToken::Prefix });
+        };
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| InvalidJoinToken::Damaged)?;
         let content = JoinTokenContent::decode(bytes.as_slice()).map_err(|_| InvalidJoinToken::Damaged)?;
-        let token = read(&content).ok_or(InvalidJoinToken::Damaged)?;
+        let token = token_from_content(&content).ok_or(InvalidJoinToken::Damaged)?;
         // Fields that are duplicated, unknown, out of order or encoded differently were not written by us.
         if token.to_text() == text { Ok(token) } else { Err(InvalidJoinToken::Damaged) }
     }
 }
 
-fn read(content: &JoinTokenContent) -> Option<JoinToken> {
-    let within = |count: usize, most: usize| (1..=most).contains(&count);
-    let (pins, addresses) = (&content.root_pins, &content.coordinator_addresses);
-    if !within(pins.len(), MAX_PINS) || !within(addresses.len(), MAX_ADDRESSES) || content.expires_at == 0 {
+/// The token in `content`; `None` if a field is invalid.
+fn token_from_content(content: &JoinTokenContent) -> Option<JoinToken> {
+    let pins = &content.root_pins;
+    let addresses = &content.coordinator_addresses;
+    if !(1..=MAX_PINS).contains(&pins.len()) || !(1..=MAX_ADDRESSES).contains(&addresses.len()) {
+        return None;
+    }
+    let role: Role = content.role.parse().ok()?;
+    if !role.is_node() || content.expires_at == 0 {
         return None;
     }
     Some(JoinToken {
@@ -197,7 +205,7 @@ fn read(content: &JoinTokenContent) -> Option<JoinToken> {
         pins: pins.iter().map(|pin| pin.as_ref().try_into().ok()).collect::<Option<_>>()?,
         cluster: content.cluster_id.parse().ok()?,
         coordinators: addresses.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?,
-        role: content.role.parse().ok().filter(|role: &Role| role.is_node())?,
+        role,
         node: match content.node_id.as_str() {
             "" => None,
             id => Some(id.parse().ok()?),
@@ -280,8 +288,8 @@ mod tests {
 
     #[test]
     fn debug_output_shows_no_secret() {
-        let shown = format!("{:?}", token());
-        assert!(shown.contains("TokenSecret(..)") && !shown.contains("9, 9"), "{shown}");
+        let output = format!("{:?}", token());
+        assert!(output.contains("TokenSecret(..)") && !output.contains("9, 9"), "{output}");
     }
 
     #[test]

@@ -20,17 +20,17 @@ use std::net::SocketAddr;
 /// The properties of a joining node.
 #[derive(Clone, Debug)]
 pub struct Joining {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// Its role according to the configuration.
+    /// The node's role according to the configuration.
     pub role: Role,
     /// The cluster required by the configuration, if any.
     pub cluster: Option<ClusterId>,
-    /// The files for its certificate and key.
+    /// The files for the node's certificate and key.
     pub files: IdentityFiles,
     /// The address for others to dial; the node must already be listening there.
     pub advertise: SocketAddr,
-    /// The names that it requests for its certificate.
+    /// The names that the node requests for its certificate.
     pub sans: Vec<San>,
 }
 
@@ -82,10 +82,14 @@ impl Joining {
         if token.role != self.role {
             return Err(UnfitToken::Role { token: token.role, own: self.role });
         }
-        if let Some(bound) = token.node.as_ref().filter(|bound| **bound != self.node) {
+        if let Some(bound) = &token.node
+            && *bound != self.node
+        {
             return Err(UnfitToken::OtherNode { bound: bound.clone(), own: self.node.clone() });
         }
-        if let Some(own) = self.cluster.as_ref().filter(|own| **own != token.cluster) {
+        if let Some(own) = &self.cluster
+            && *own != token.cluster
+        {
             return Err(UnfitToken::OtherCluster { token: token.cluster.clone(), own: own.clone() });
         }
         if now > token.expires { Err(UnfitToken::Expired) } else { Ok(()) }
@@ -94,9 +98,12 @@ impl Joining {
     /// The key in a refusal's `ErrorInfo` for an address that the coordinator cannot connect to.
     pub const UNREACHABLE: &str = "unreachable";
 
-    /// Moves on to the next of the `remaining` addresses, since a request holds only one. Returns whether one was left.
+    /// Moves on to the next of the `remaining` addresses, since a request holds only one address. Returns whether an address was
+    /// left.
     pub fn next_address(&mut self, remaining: &mut impl Iterator<Item = SocketAddr>) -> bool {
-        remaining.next().map(|next| self.advertise = next).is_some()
+        let Some(next) = remaining.next() else { return false };
+        self.advertise = next;
+        true
     }
 
     /// Creates or reuses the keys that need certificates: the node's, and that of a coordinator's own CA. Blocks on the disk.
@@ -125,10 +132,14 @@ impl Joining {
         }
     }
 
-    /// Whether the `response` makes this node ephemeral. A coordinator may not know, which matters only if the token may
-    /// have a name pattern.
+    /// Whether the `response` makes this node ephemeral. `None` if the coordinator does not report it, and the token may have a
+    /// name pattern.
     pub fn is_ephemeral(token: &JoinToken, response: &EnrollResponse) -> Option<bool> {
-        response.ephemeral.or((token.node.is_some() || token.role != Role::Worker).then_some(false))
+        if response.ephemeral.is_some() {
+            return response.ephemeral;
+        }
+        let may_have_name_pattern = token.node.is_none() && token.role == Role::Worker;
+        if may_have_name_pattern { None } else { Some(false) }
     }
 
     /// Checks the response and writes the node's certificate, key and CA certificate. Blocks on the disk.

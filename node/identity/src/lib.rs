@@ -8,8 +8,8 @@
 //! | [`grant`] | the X.509 extension with the services that a certificate may provide |
 //! | [`key`] [`pem`] `instant` | private keys, PEM files with limits, formatting of times |
 //! | [`ca`] `san` `constraints` | issuing: the CA of a cluster, the leaves below it, and what nodes will accept from it |
-//! | [`bundle`] [`anchors`] | the signed trust bundle; the one in force |
-//! | [`start_mark`] | the file beside a certificate that says that its node has run |
+//! | [`bundle`] [`anchors`] | the signed trust bundle; the current bundle |
+//! | [`start_mark`] | the file beside a certificate that records that its node has run |
 //! | [`rotation`] | the files of a root rotation |
 //! | [`authority`] | CAs of coordinators, below the root |
 //! | [`backup`] | the contents of a CA backup |
@@ -32,7 +32,7 @@
 //!
 //! Data flows one way: files → [`NodeIdentity`] → [`rustls::ServerConfig`] / [`rustls::ClientConfig`] for connections and
 //! [`Trust`] for signed messages. [`IdentityStore`] swaps the whole [`NodeIdentity`] at once, so new handshakes use a
-//! renewed certificate while open connections are left alone.
+//! renewed certificate while open connections are unaffected.
 //!
 //! All cryptography is aws-lc's, passed to rustls explicitly ([`tls::provider`]): no process-wide default is read or
 //! set. Decisions that depend on the time take it as an argument; only rustls reads a clock by itself.

@@ -72,10 +72,10 @@ impl IdentityFiles {
             ("ssl_key_file and ssl_ca_key_file", &self.key, &self.ca_key),
         ] {
             if own == ca || own.canonicalize().is_ok_and(|own| ca.canonicalize().is_ok_and(|ca| own == ca)) {
-                let why = format!(
+                let reason = format!(
                     "{keys} both name it, so certificates cannot be renewed or rotated; give each its own file"
                 );
-                return Err(WriteError { path: own.clone(), source: std::io::Error::other(why) });
+                return Err(WriteError { path: own.clone(), source: std::io::Error::other(reason) });
             }
         }
         Ok(())
@@ -95,7 +95,8 @@ pub struct Expected {
     pub may_stand_alone: bool,
 }
 
-/// Certificate, key and trust of this node, and the TLS configurations made from them. Immutable: a renewal creates a new one.
+/// Certificate, key and trust of this node, and the TLS configurations made from them. Immutable: a renewal creates a new
+/// identity.
 pub struct NodeIdentity {
     certificate: PeerCertificate,
     chain: Vec<CertificateDer<'static>>,
@@ -132,23 +133,27 @@ impl NodeIdentity {
         if !key.belongs_to(&certificate.public_key) {
             return Err(IdentityError::KeyMismatch { cert: files.cert.clone(), key: files.key.clone() });
         }
-        check_name(&certificate.spiffe, expected, &files.cert)?;
-        let (trust, stands_alone) = trust(files, expected, &chain, &certificate.spiffe, now)?;
+        check_spiffe_id(&certificate.spiffe, expected, &files.cert)?;
+        let LoadedTrust { trust, stands_alone } =
+            load_trust(files, expected, &chain, &certificate.spiffe, now)?;
         let trust = Arc::new(trust.with_bans(bans));
 
-        let mut warnings: Vec<Warning> = readable_key(&files.key).into_iter().collect();
+        let mut warnings: Vec<Warning> = key_mode_warning(&files.key).into_iter().collect();
         if stands_alone {
             warnings.push(Warning::StandsAlone(expected.node_id.clone()));
         }
-        let tls = |source| IdentityError::Tls { path: files.cert.clone(), source };
+        let tls_error = |source| IdentityError::Tls { path: files.cert.clone(), source };
         let root = trust.root_of(&chain, now).cloned();
         let ca_not_after = root.as_ref().and_then(|root| end_of(root));
-        warnings.extend(ends_soon(files, &certificate, ca_not_after, now));
+        warnings.extend(expiry_warnings(files, &certificate, ca_not_after, now));
         // A joining node contacts a coordinator first and needs to see the root whose key its join token pins.
-        // If it is a company's intermediate CA, clients that trust only the company's root need it from every node.
-        let root = root.filter(|root| certificate.spiffe.role == Role::Coordinator || !is_self_issued(root));
-        let server = tls::server_configs(chain.clone(), root, &key, Arc::clone(&trust)).map_err(tls)?;
-        let peer_client = tls::peer_client_config(chain.clone(), &key, Arc::clone(&trust)).map_err(tls)?;
+        // If our root is a company's intermediate CA, clients that trust only the company's root need it from every node.
+        let is_coordinator = certificate.spiffe.role == Role::Coordinator;
+        let root_to_send = root.filter(|root| is_coordinator || !is_self_issued(root));
+        let server =
+            tls::server_configs(chain.clone(), root_to_send, &key, Arc::clone(&trust)).map_err(tls_error)?;
+        let peer_client =
+            tls::peer_client_config(chain.clone(), &key, Arc::clone(&trust)).map_err(tls_error)?;
         Ok(Self { certificate, chain, key, trust, server, peer_client, warnings, stands_alone, ca_not_after })
     }
 
@@ -234,7 +239,7 @@ impl NodeIdentity {
 
     /// Takes over the session cache of `previous`. Otherwise each connection that outlasts a renewal would keep an old
     /// cache alive, of over 100 KiB. rustls resumes only sessions of the same verifier and credentials.
-    pub(super) fn succeeding(mut self, previous: &NodeIdentity) -> Self {
+    pub(super) fn with_sessions_of(mut self, previous: &NodeIdentity) -> Self {
         Arc::make_mut(&mut self.peer_client).resumption = previous.peer_client.resumption.clone();
         self
     }
@@ -255,6 +260,7 @@ impl fmt::Debug for NodeIdentity {
     }
 }
 
+/// Reads `path` with `read`, and names the setting `which` in the error.
 fn read<T>(
     which: WhichFile,
     path: &Path,
@@ -270,14 +276,15 @@ fn read<T>(
     })
 }
 
-fn check_name(found: &SpiffeId, expected: &Expected, path: &Path) -> Result<(), IdentityError> {
-    let (path, found) = (path.to_owned(), found.clone());
+/// Checks that the SPIFFE id in our certificate has the configured cluster, node id and role.
+fn check_spiffe_id(found: &SpiffeId, expected: &Expected, path: &Path) -> Result<(), IdentityError> {
+    let path = path.to_owned();
+    let found = found.clone();
     let role = if expected.coordinator { Role::Coordinator } else { Role::Worker };
-    match &expected.cluster_id {
-        Some(cluster) if *cluster != found.cluster => {
-            return Err(IdentityError::OtherCluster { path, found, expected: cluster.clone() });
-        }
-        Some(_) | None => {}
+    if let Some(cluster) = &expected.cluster_id
+        && *cluster != found.cluster
+    {
+        return Err(IdentityError::OtherCluster { path, found, expected: cluster.clone() });
     }
     if found.name != expected.node_id {
         return Err(IdentityError::OtherNode { path, found, expected: expected.node_id.clone() });
@@ -288,14 +295,21 @@ fn check_name(found: &SpiffeId, expected: &Expected, path: &Path) -> Result<(), 
     Ok(())
 }
 
-/// The trusted certificates, after checking that they accept our own chain; and whether the node runs standalone.
-fn trust(
+/// The result of [`load_trust`].
+struct LoadedTrust {
+    trust: Trust,
+    /// See [`NodeIdentity::stands_alone`].
+    stands_alone: bool,
+}
+
+/// Reads the trusted certificates, and checks that they accept our own chain.
+fn load_trust(
     files: &IdentityFiles,
     expected: &Expected,
     chain: &[CertificateDer<'static>],
     spiffe: &SpiffeId,
     now: UnixTime,
-) -> Result<(Trust, bool), IdentityError> {
+) -> Result<LoadedTrust, IdentityError> {
     let self_signed = is_self_issued(&chain[0]);
     let mut roots = match read(WhichFile::CaCert, &files.ca_cert, pem::read_certificates) {
         Err(IdentityError::Missing { .. }) if self_signed => Vec::new(),
@@ -304,20 +318,23 @@ fn trust(
     let stands_alone = self_signed && !roots.contains(&chain[0]);
     if stands_alone {
         if !expected.may_stand_alone {
-            let (path, ca_cert) = (files.cert.clone(), files.ca_cert.clone());
-            return Err(IdentityError::SelfSigned { path, ca_cert });
+            return Err(IdentityError::SelfSigned {
+                path: files.cert.clone(),
+                ca_cert: files.ca_cert.clone(),
+            });
         }
         roots.push(chain[0].clone());
     }
     let trust = Trust::new(spiffe.cluster.clone(), roots)
         .map_err(|reason| IdentityError::Roots { path: files.ca_cert.clone(), reason })?;
     for usage in [Usage::Client, Usage::Server] {
-        trust.verify(chain, usage, now).map_err(|reason| refused(files, reason))?;
+        trust.verify(chain, usage, now).map_err(|reason| own_certificate_error(files, reason))?;
     }
-    Ok((trust, stands_alone))
+    Ok(LoadedTrust { trust, stands_alone })
 }
 
-fn refused(files: &IdentityFiles, reason: TrustError) -> IdentityError {
+/// The error for our own certificate, which our trusted certificates have refused.
+fn own_certificate_error(files: &IdentityFiles, reason: TrustError) -> IdentityError {
     let path = files.cert.clone();
     match reason {
         TrustError::Expired(peer) => {
@@ -345,21 +362,23 @@ pub(super) fn end_of(der: &[u8]) -> Option<UnixTime> {
     Some(instant::from_seconds(x509.validity().not_after.timestamp()))
 }
 
-/// Warnings for certificates that expire within [`WARN_BEFORE`]; for the node's own only if its renewal is late.
-fn ends_soon(
+/// Warnings for certificates that expire within [`WARN_BEFORE`]; for the node's own certificate only if its renewal is late.
+fn expiry_warnings(
     files: &IdentityFiles,
     certificate: &PeerCertificate,
     ca_not_after: Option<UnixTime>,
     now: UnixTime,
 ) -> Vec<Warning> {
-    let soon = |at: UnixTime| schedule::left(at, now) < WARN_BEFORE;
-    let late = schedule::left(certificate.not_after, now) < schedule::life(certificate) / 4;
+    let expires_soon = |at: UnixTime| schedule::left(at, now) < WARN_BEFORE;
+    let is_renewal_late = schedule::left(certificate.not_after, now) < schedule::lifetime(certificate) / 4;
     let mut warnings = Vec::new();
-    if soon(certificate.not_after) && late {
+    if expires_soon(certificate.not_after) && is_renewal_late {
         let node = certificate.spiffe.name.clone();
         warnings.push(Warning::CertificateEnds { node, not_after: certificate.not_after });
     }
-    if let Some(not_after) = ca_not_after.filter(|at| soon(*at)) {
+    if let Some(not_after) = ca_not_after
+        && expires_soon(not_after)
+    {
         warnings.push(Warning::CaEnds { path: files.ca_cert.clone(), not_after });
     }
     warnings
@@ -369,7 +388,9 @@ fn is_self_issued(der: &[u8]) -> bool {
     certificate::parse_x509(der).is_ok_and(|x509| x509.subject().as_raw() == x509.issuer().as_raw())
 }
 
-fn readable_key(path: &Path) -> Option<Warning> {
+/// A warning if the group or other users have any access to the key file.
+fn key_mode_warning(path: &Path) -> Option<Warning> {
     let mode = fs::metadata(path).ok()?.permissions().mode() & 0o777;
-    (mode & 0o077 != 0).then(|| Warning::KeyReadable { path: path.to_owned(), mode })
+    let is_owner_only = mode & 0o077 == 0;
+    if is_owner_only { None } else { Some(Warning::KeyReadable { path: path.to_owned(), mode }) }
 }

@@ -69,14 +69,14 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
 
 /// All certificates of a PEM text, in order; at least one.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, NotCertificates> {
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
     for certificate in CertificateDer::pem_slice_iter(&text::decode(pem)) {
-        if found.len() == MAX_CERTIFICATES {
+        if certificates.len() == MAX_CERTIFICATES {
             return Err(NotCertificates::TooMany);
         }
-        found.push(certificate.map_err(|_| NotCertificates::Encoding)?);
+        certificates.push(certificate.map_err(|_| NotCertificates::Encoding)?);
     }
-    if found.is_empty() { Err(NotCertificates::None) } else { Ok(found) }
+    if certificates.is_empty() { Err(NotCertificates::None) } else { Ok(certificates) }
 }
 
 /// One certificate as PEM text (RFC 7468 § 5).
@@ -90,18 +90,25 @@ pub fn to_text(der: &[u8]) -> String {
     text + "-----END CERTIFICATE-----\n"
 }
 
-/// The sections of a file whose label ends with `label`, as they are written; none if it cannot be read.
+/// The sections of a file whose label ends with `label`, as they are written; empty if the file cannot be read.
 pub(super) fn sections(path: &Path, label: &str) -> String {
-    let (bytes, end) = (read(path).unwrap_or_default(), format!("{label}-----"));
-    let (mut kept, mut inside) = (String::new(), false);
+    let bytes = read(path).unwrap_or_default();
+    let label_suffix = format!("{label}-----");
+    let mut sections = String::new();
+    let mut is_in_section = false;
     for line in String::from_utf8_lossy(&bytes).lines().map(str::trim) {
-        inside |= line.starts_with("-----BEGIN ") && line.ends_with(&end);
-        if inside {
-            kept.extend([line, "\n"]);
+        if line.starts_with("-----BEGIN ") && line.ends_with(&label_suffix) {
+            is_in_section = true;
         }
-        inside &= !line.starts_with("-----END ");
+        if is_in_section {
+            sections.push_str(line);
+            sections.push('\n');
+        }
+        if line.starts_with("-----END ") {
+            is_in_section = false;
+        }
     }
-    kept
+    sections
 }
 
 /// [`certificates`] of a file.

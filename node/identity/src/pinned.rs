@@ -1,8 +1,8 @@
 //! TLS to a coordinator while only the hash of its root's key is known, from a join token.
 //!
-//! Coordinators include their root in the chain (`tls::server_configs`). TLS servers may omit it (RFC 8446 § 4.4.2), but
-//! a pin alone cannot verify a chain. Nothing is sent until the handshake has proven that the root's key is pinned and
-//! that the peer is a coordinator of the token's cluster with a currently valid certificate below that root.
+//! Coordinators include their root in the chain (`tls::server_configs`). TLS servers may omit it (RFC 8446 § 4.4.2), but a pin
+//! without the root cannot verify a chain. Nothing is sent until the handshake has proven that the root's key is pinned and that
+//! the peer is a coordinator of the token's cluster with a currently valid certificate below that root.
 
 pub use super::join_token::RootPin;
 use super::{
@@ -48,13 +48,17 @@ pub(super) fn pin_of(der: &[u8]) -> Option<RootPin> {
 pub struct PinnedCoordinator {
     pins: Vec<RootPin>,
     cluster: ClusterId,
-    refused: Mutex<Option<NotTheCoordinator>>,
+    last_refusal: Mutex<Option<NotTheCoordinator>>,
 }
 
 impl PinnedCoordinator {
     /// A verifier for the coordinators that `token` is for.
     pub fn new(token: &JoinToken) -> Arc<Self> {
-        Arc::new(Self { pins: token.pins.clone(), cluster: token.cluster.clone(), refused: Mutex::default() })
+        Arc::new(Self {
+            pins: token.pins.clone(),
+            cluster: token.cluster.clone(),
+            last_refusal: Mutex::default(),
+        })
     }
 
     /// TLS 1.3 only, anonymous, ALPN `h2`, no resumption.
@@ -75,9 +79,10 @@ impl PinnedCoordinator {
 
     /// Takes the reason why we refused the last handshake, if we did.
     pub fn take_refusal(&self) -> Option<NotTheCoordinator> {
-        lock(&self.refused).take()
+        lock(&self.last_refusal).take()
     }
 
+    /// Checks that `chain` contains a pinned root, and that its leaf is a coordinator below that root.
     fn check(&self, chain: &[&[u8]], now: UnixTime) -> Result<(), NotTheCoordinator> {
         let pinned = |der: &&&[u8]| pin_of(der).is_some_and(|pin| self.pins.contains(&pin));
         let root = chain.iter().skip(1).find(pinned).ok_or(NotTheCoordinator::Pin)?;
@@ -98,10 +103,11 @@ impl ServerCertVerifier for PinnedCoordinator {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain: Vec<&[u8]> = std::iter::once(leaf).chain(intermediates).map(AsRef::as_ref).collect();
-        self.check(&chain, now).map(|()| ServerCertVerified::assertion()).map_err(|refused| {
-            *lock(&self.refused) = Some(refused.clone());
-            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refused))))
-        })
+        if let Err(refusal) = self.check(&chain, now) {
+            *lock(&self.last_refusal) = Some(refusal.clone());
+            return Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refusal)))));
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

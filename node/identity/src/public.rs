@@ -1,4 +1,4 @@
-//! A certificate of a public CA, for browsers. It says nothing about the node's place in its cluster.
+//! A certificate of a public CA, for browsers. It plays no part in the node's identity within its cluster.
 
 use super::{IdentityError, pem, tls::provider};
 use p2p_config::Config;
@@ -27,7 +27,7 @@ impl PublicFiles {
         Some(Self { cert: config.public_cert_file.clone()?, key: config.public_key_file.clone()? })
     }
 
-    /// Reads both, and checks that they belong together.
+    /// Reads certificate and key, and checks that they belong together.
     pub fn load(&self) -> Result<Arc<CertifiedKey>, IdentityError> {
         read_key_pair(&self.cert, &self.key, "public_key_file")
     }
@@ -36,7 +36,8 @@ impl PublicFiles {
 /// Reads a certificate from outside the cluster and its `key`, which errors call `setting`, and checks that they belong together.
 pub fn read_key_pair(cert: &Path, key: &Path, setting: &str) -> Result<Arc<CertifiedKey>, IdentityError> {
     let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
-        let (chain, path) = (pem::read_certificates(cert)?, key.display());
+        let chain = pem::read_certificates(cert)?;
+        let path = key.display();
         let key = PrivateKeyDer::from_pem_slice(&pem::read(key)?);
         let key = key.map_err(|_| format!("{setting} {path} holds no unencrypted PEM key"))?;
         let loaded = CertifiedKey::from_der(chain, key, &provider());
@@ -51,31 +52,42 @@ pub fn read_key_pair(cert: &Path, key: &Path, setting: &str) -> Result<Arc<Certi
     })
 }
 
-/// `cluster`, but with the `public` certificate for clients that ask for one of its names.
-pub(super) fn beside(cluster: &ServerConfig, public: Arc<CertifiedKey>) -> Arc<ServerConfig> {
+/// `cluster`, but with the `public` certificate for clients that request one of its names.
+pub(super) fn with_public_certificate(
+    cluster: &ServerConfig,
+    public: Arc<CertifiedKey>,
+) -> Arc<ServerConfig> {
     let mut config = cluster.clone();
-    config.cert_resolver = Arc::new(ByName { public, cluster: config.cert_resolver });
+    config.cert_resolver = Arc::new(ResolverByName { public, cluster: config.cert_resolver });
     Arc::new(config)
 }
 
+/// Chooses between the public certificate and the cluster's certificate by the server name that a client requests.
 #[derive(Debug)]
-struct ByName {
+struct ResolverByName {
     public: Arc<CertifiedKey>,
     cluster: Arc<dyn ResolvesServerCert>,
 }
 
-impl ResolvesServerCert for ByName {
+impl ResolverByName {
+    /// Whether the public certificate is valid for the server name `name`.
+    fn public_covers(&self, name: &str) -> bool {
+        let Some(leaf) = self.public.cert.first() else { return false };
+        let Ok(leaf) = webpki::EndEntityCert::try_from(leaf) else { return false };
+        let Ok(name) = ServerName::try_from(name) else { return false };
+        leaf.verify_is_valid_for_subject_name(&name).is_ok()
+    }
+}
+
+impl ResolvesServerCert for ResolverByName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let covers = |name| {
-            let leaf = webpki::EndEntityCert::try_from(self.public.cert.first()?).ok()?;
-            leaf.verify_is_valid_for_subject_name(&ServerName::try_from(name).ok()?).ok()
-        };
-        let is_ours = hello
+        // A client that offers the cluster's ALPN protocol needs the cluster's certificate, whatever name it has dialled.
+        let is_cluster_client = hello
             .alpn()
             .is_some_and(|mut offered| offered.any(|protocol| protocol == p2p_types::CLUSTER_ALPN));
-        match hello.server_name().filter(|_| !is_ours).and_then(covers) {
-            Some(()) => Some(self.public.clone()),
-            None => self.cluster.resolve(hello),
+        if !is_cluster_client && hello.server_name().is_some_and(|name| self.public_covers(name)) {
+            return Some(self.public.clone());
         }
+        self.cluster.resolve(hello)
     }
 }

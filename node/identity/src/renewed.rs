@@ -11,14 +11,14 @@
 use super::{
     bundle::{Bundle, leads_to},
     certificate::PeerCertificate,
-    enrolled::{Enrolled, EnrolledError, kept_key},
+    enrolled::{Enrolled, EnrolledError, load_or_create_key},
     kept,
     key::NodeKey,
     local::{IdentityFiles, NodeIdentity, end_of},
     pem,
     schedule::renewal_time,
     trust::{TrustError, Usage},
-    write::{NewFile, rename, write_all},
+    write::{IfExists, NewFile, rename, write_all},
 };
 use p2p_types::NodeId;
 use rustls_pki_types::UnixTime;
@@ -28,7 +28,7 @@ use std::{
 };
 
 /// The prefix of the message with which the old key proves a recovery; cluster id and signing request follow. Its zero
-/// byte keeps any other signature of the same key from passing for one.
+/// byte keeps any other signature of the same key from passing for such a proof.
 const RECOVERY_CONTEXT: &[u8] = b"p2p.v1.Recover\0";
 
 /// The message that proves a recovery, to be signed with the key of the expired certificate.
@@ -45,22 +45,22 @@ pub struct RenewalKey {
 }
 
 impl RenewalKey {
-    /// The key of an earlier attempt, or a new one, durable when this returns; with the signing request for `node`.
+    /// Loads the key of an earlier attempt or durably stores a new key, and creates the signing request for `node`.
     ///
     /// # Errors
     ///
     /// If the key cannot be read, generated or written.
     pub fn prepare(files: &IdentityFiles, node: &NodeId) -> Result<Self, EnrolledError> {
         files.check_replaceable()?;
-        let path = renewing(&files.key);
-        let (key, csr) = match kept_key(&path, node) {
+        let path = renewing_key_path(&files.key);
+        let (key, csr) = match load_or_create_key(&path, node) {
             // A damaged key is simply replaced.
             Err(EnrolledError::PendingKey { .. }) => {
                 let pem = crate::key::generate()?.serialize_pem();
-                write_all(vec![NewFile::key(path.clone(), pem, true)])?;
-                kept_key(&path, node)?
+                write_all(vec![NewFile::key(path.clone(), pem, IfExists::Replace)])?;
+                load_or_create_key(&path, node)?
             }
-            kept => kept?,
+            result => result?,
         };
         Ok(Self { path, key, csr })
     }
@@ -70,9 +70,9 @@ impl RenewalKey {
         &self.csr
     }
 
-    /// Checks a coordinator's response to the holder of `present` and replaces certificate and key. The roots in the
-    /// answer are ignored: a renewal does not change which CAs the node trusts. With `root`, the certificate must lead
-    /// to that bundle's issuing root; without it, it must improve on the present one.
+    /// Checks a coordinator's response to the holder of `current` and replaces certificate and key. The roots in the response are
+    /// ignored: a renewal does not change which CAs the node trusts. With a `bundle`, the certificate must lead to that bundle's
+    /// issuing root. Otherwise it must improve on the current certificate.
     ///
     /// # Errors
     ///
@@ -80,9 +80,9 @@ impl RenewalKey {
     pub fn install(
         self,
         files: &IdentityFiles,
-        present: &NodeIdentity,
+        current: &NodeIdentity,
         response: &Enrolled,
-        root: Option<&Bundle>,
+        bundle: Option<&Bundle>,
         now: UnixTime,
     ) -> Result<(), EnrolledError> {
         let leaf = response.chain.first().ok_or(TrustError::NoCertificate)?;
@@ -90,38 +90,38 @@ impl RenewalKey {
         if !self.key.belongs_to(&certificate.public_key) {
             return Err(EnrolledError::OtherKey);
         }
-        if certificate.spiffe != *present.spiffe() {
-            let expected = present.spiffe().clone();
+        if certificate.spiffe != *current.spiffe() {
+            let expected = current.spiffe().clone();
             return Err(EnrolledError::OtherNode { found: certificate.spiffe, expected });
         }
         for usage in [Usage::Client, Usage::Server] {
-            present.trust().verify(&response.chain, usage, now)?;
+            current.trust().verify(&response.chain, usage, now)?;
         }
-        let gain = match root {
-            // Any that is valid now improves on one of the future.
-            None if now < present.certificate().not_before => true,
-            None => is_gain(&response.chain, &certificate, present.not_after(), now),
+        let is_accepted = match bundle {
+            // Any certificate that is valid now improves on a certificate that is not valid yet.
+            None if now < current.certificate().not_before => true,
+            None => is_improvement(&response.chain, &certificate, current.not_after(), now),
             Some(bundle) => leads_to(&response.chain, bundle.cluster_id(), &bundle.roots()[0], now),
         };
-        if !gain {
+        if !is_accepted {
             return Err(EnrolledError::NoGain(certificate.not_after));
         }
         let chain_pem: String = response.chain.iter().map(|der| pem::to_text(der)).collect();
-        kept::keep(files, present, now)?;
-        write_all(vec![NewFile::certificate(files.cert.clone(), chain_pem, true)])?;
+        kept::retain(files, current, now)?;
+        write_all(vec![NewFile::certificate(files.cert.clone(), chain_pem, IfExists::Replace)])?;
         rename(&self.path, &files.key)?;
         kept::discard_older(files, now);
         Ok(())
     }
 }
 
-/// Whether the renewed certificate `new`, the first of `chain`, improves on the present one, which expires at `end`. It
-/// may expire earlier, because certificates created by hand often live longer than those that coordinators issue. But
-/// it must not do so because the CA itself expires, nor be due for renewal already.
-fn is_gain(chain: &[Vec<u8>], new: &PeerCertificate, end: UnixTime, now: UnixTime) -> bool {
+/// Whether the renewed certificate `new`, the first of `chain`, improves on the current certificate, which expires at
+/// `current_expiry`. `new` may expire earlier, because certificates created by hand often live longer than certificates that
+/// coordinators issue. But it must not expire earlier because the CA itself expires, nor be due for renewal already.
+fn is_improvement(chain: &[Vec<u8>], new: &PeerCertificate, current_expiry: UnixTime, now: UnixTime) -> bool {
     let ends_with_its_ca =
         || chain.get(1).and_then(|ca| end_of(ca)).is_some_and(|ca_end| new.not_after >= ca_end);
-    match new.not_after.cmp(&end) {
+    match new.not_after.cmp(&current_expiry) {
         Ordering::Greater => true,
         // Both are limited by the expiry of the root.
         Ordering::Equal => false,
@@ -129,9 +129,9 @@ fn is_gain(chain: &[Vec<u8>], new: &PeerCertificate, end: UnixTime, now: UnixTim
     }
 }
 
-/// Completes a renewal that was interrupted before its last step. Returns whether there was one.
+/// Completes a renewal that was interrupted before its last step. Returns whether there was such a renewal.
 pub(super) fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
-    let path = renewing(&files.key);
+    let path = renewing_key_path(&files.key);
     if !files.cert.exists() || !path.exists() {
         return Ok(false);
     }
@@ -146,10 +146,10 @@ pub(super) fn complete(files: &IdentityFiles) -> Result<bool, EnrolledError> {
 
 /// Whether a renewal is unfinished.
 pub(super) fn is_unfinished(files: &IdentityFiles) -> bool {
-    renewing(&files.key).exists()
+    renewing_key_path(&files.key).exists()
 }
 
-fn renewing(key: &Path) -> PathBuf {
+fn renewing_key_path(key: &Path) -> PathBuf {
     let mut name = key.as_os_str().to_owned();
     name.push(".renewing");
     PathBuf::from(name)

@@ -1,7 +1,7 @@
 //! The files of a CA rotation, on the coordinator that holds the root's key. Each step can be repeated.
 //!
 //! ```text
-//! <ssl_ca_key_file>.next              the key of the new root, until that issues
+//! <ssl_ca_key_file>.next              the key of the new root, until that root issues
 //! <ssl_ca_key_file>                   the key of the issuing root
 //! <ssl_ca_key_file>.retired-<serial>  the previous key, kept to sign the bundle that drops its root
 //! ```
@@ -15,7 +15,7 @@ use super::{
     key::NodeKey,
     local::{IdentityFiles, NodeIdentity},
     pem,
-    write::{NewFile, WriteError, rename, write_all},
+    write::{IfExists, NewFile, WriteError, rename, write_all},
 };
 use p2p_types::ClusterId;
 use rustls_pki_types::UnixTime;
@@ -39,7 +39,7 @@ pub enum StepError {
     /// Writing failed.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The root's key is in none of its possible places.
+    /// The root's key is at none of its possible paths.
     #[error("the root's key is neither at {} nor beside it; put it back", .0.display())]
     NoKey(PathBuf),
     /// Our own certificate cannot be read.
@@ -66,23 +66,24 @@ pub enum StepError {
 ///
 /// # Errors
 ///
-/// If the present root cannot be rotated (its key is not here, or not ECDSA P-256), or writing fails.
+/// If the current root cannot be rotated (its key is not here, or not ECDSA P-256), or writing fails.
 pub fn stage(files: &IdentityFiles, cluster: &ClusterId, now: UnixTime) -> Result<Staged, StepError> {
     files.check_replaceable()?;
-    let present = Ca::load(&files.ca_cert, &files.ca_key)?;
-    if let Some(node) = present.coordinator() {
+    let current = Ca::load(&files.ca_cert, &files.ca_key)?;
+    if let Some(node) = current.coordinator() {
         return Err(CaError::NotARoot(node.clone()).into());
     }
-    RootKey::of(&present)?;
+    // Only checks that the current root can sign the next bundle.
+    RootKey::of(&current)?;
     let new = Ca::generate(cluster, Validity::days(now, ROOT_DAYS)?)?;
-    write_all(vec![NewFile::key(beside(&files.ca_key, "next"), new.key_pem(), true)])?;
-    Ok(Staged { old: present.cert_pem().to_owned(), new: new.cert_pem().to_owned() })
+    write_all(vec![NewFile::key(with_suffix(&files.ca_key, "next"), new.key_pem(), IfExists::Replace)])?;
+    Ok(Staged { old: current.cert_pem().to_owned(), new: new.cert_pem().to_owned() })
 }
 
-/// The present root and the next one, PEM.
+/// The current root and the next root, PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Staged {
-    /// The present root.
+    /// The current root.
     pub old: String,
     /// The next root.
     pub new: String,
@@ -94,27 +95,33 @@ pub struct Staged {
 ///
 /// [`StepError::NoKey`].
 pub fn root(files: &IdentityFiles, cert_pem: &str, serial: u64) -> Result<Ca, StepError> {
-    let places = [files.ca_key.clone(), beside(&files.ca_key, "next"), retired(&files.ca_key, serial)];
-    let read = |path: &PathBuf| pem::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
-    let found = places.iter().filter_map(read).find_map(|key| Ca::from_pem(cert_pem, &key).ok());
-    found.ok_or_else(|| StepError::NoKey(files.ca_key.clone()))
+    let key_paths =
+        [files.ca_key.clone(), with_suffix(&files.ca_key, "next"), retired_key_path(&files.ca_key, serial)];
+    for path in &key_paths {
+        if let Ok(key) = pem::read(path)
+            && let Ok(ca) = Ca::from_pem(cert_pem, &String::from_utf8_lossy(&key))
+        {
+            return Ok(ca);
+        }
+    }
+    Err(StepError::NoKey(files.ca_key.clone()))
 }
 
-/// Makes the new root the issuing one: its key replaces the old one, which is kept under another name.
+/// Makes the new root the issuing root: its key replaces the old key, which is retained under another name.
 ///
 /// # Errors
 ///
 /// If the files cannot be linked or renamed.
 pub fn switch(files: &IdentityFiles, serial: u64) -> Result<(), StepError> {
-    let next = beside(&files.ca_key, "next");
+    let next = with_suffix(&files.ca_key, "next");
     if !next.exists() {
         return Ok(());
     }
-    let kept = retired(&files.ca_key, serial);
-    match p2p_persist::owner::hard_link(&files.ca_key, &kept) {
+    let retired_key = retired_key_path(&files.ca_key, serial);
+    match p2p_persist::owner::hard_link(&files.ca_key, &retired_key) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(source) => return Err(WriteError { path: kept, source }.into()),
+        Err(source) => return Err(WriteError { path: retired_key, source }.into()),
     }
     Ok(rename(&next, &files.ca_key)?)
 }
@@ -136,7 +143,8 @@ pub fn reissue_own(
     if !needs_reissue(identity, bundle, now) {
         return Ok(());
     }
-    let (ca, own) = (Ca::load(&files.ca_cert, &files.ca_key)?, identity.certificate());
+    let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
+    let own = identity.certificate();
     if !is_on_disk(files, &own.public_key) {
         return Err(StepError::OtherPair { cert: files.cert.clone(), key: files.key.clone() });
     }
@@ -148,11 +156,11 @@ pub fn reissue_own(
         sans: names.chain(info.ip_addresses.into_iter().map(San::Ip)).collect(),
         grant: own.grant.clone(),
         vouchers: Vec::new(),
-        validity: Validity::lasting(now, super::schedule::life(own)),
+        validity: Validity::lasting(now, super::schedule::lifetime(own)),
     };
     let certificate = ca.certify(&request, &own.public_key)?;
     let text: String = std::iter::once(&certificate).chain(ca.chain()).map(|der| pem::to_text(der)).collect();
-    write_all(vec![NewFile::certificate(files.cert.clone(), text, true)])?;
+    write_all(vec![NewFile::certificate(files.cert.clone(), text, IfExists::Replace)])?;
     Ok(())
 }
 
@@ -165,13 +173,13 @@ fn is_on_disk(files: &IdentityFiles, public_key: &[u8]) -> bool {
         && certificate.is_some_and(|certificate| certificate.public_key == public_key)
 }
 
-fn beside(ca_key: &Path, ending: &str) -> PathBuf {
+fn with_suffix(ca_key: &Path, suffix: &str) -> PathBuf {
     let mut name = ca_key.as_os_str().to_owned();
     name.push(".");
-    name.push(ending);
+    name.push(suffix);
     PathBuf::from(name)
 }
 
-fn retired(ca_key: &Path, serial: u64) -> PathBuf {
-    beside(ca_key, &format!("retired-{serial}"))
+fn retired_key_path(ca_key: &Path, serial: u64) -> PathBuf {
+    with_suffix(ca_key, &format!("retired-{serial}"))
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 /// The share of its lifetime after which a certificate is renewed, in percent: two thirds, as in ACME clients and step-ca.
 const RENEW_AFTER_PERCENT: f64 = 200.0 / 3.0;
-/// The maximum deviation from that for each certificate, in percent, so that nodes that joined together do not renew together.
+/// The maximum deviation from that share for each certificate, in percent, so that nodes that joined together do not renew
+/// together.
 const JITTER_PERCENT: f64 = 5.0;
 /// The share of the remaining lifetime to wait after a failed attempt: one in this many.
-const RETRIES_LEFT: u32 = 60;
+const RETRY_DIVISOR: u32 = 60;
 /// The minimum wait after a failed attempt.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// The maximum wait after a failed attempt.
@@ -26,7 +27,7 @@ fn issued_at(certificate: &PeerCertificate) -> u64 {
 }
 
 /// The certificate's lifetime since it was issued.
-pub(super) fn life(certificate: &PeerCertificate) -> Duration {
+pub(super) fn lifetime(certificate: &PeerCertificate) -> Duration {
     Duration::from_secs(certificate.not_after.as_secs().saturating_sub(issued_at(certificate)))
 }
 
@@ -35,15 +36,16 @@ pub(super) fn life(certificate: &PeerCertificate) -> Duration {
 pub(crate) fn renewal_time(certificate: &PeerCertificate, der: &[u8]) -> UnixTime {
     let hash = digest(&SHA256, der);
     let bits = hash.as_ref().iter().take(4).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
+    // Maps the first 32 bits of the hash to the range from -JITTER_PERCENT to +JITTER_PERCENT.
     let jitter = JITTER_PERCENT * (2.0 * f64::from(bits) / f64::from(u32::MAX) - 1.0);
-    let after = life(certificate).mul_f64((RENEW_AFTER_PERCENT + jitter) / 100.0);
+    let after = lifetime(certificate).mul_f64((RENEW_AFTER_PERCENT + jitter) / 100.0);
     UnixTime::since_unix_epoch(Duration::from_secs(issued_at(certificate)) + after)
 }
 
 /// How long to wait after a failed attempt when `left` of the certificate's lifetime remains; `jitter` (0 to 1) spreads
 /// nodes that failed together.
 pub fn retry_delay(left: Duration, jitter: f64) -> Duration {
-    (left / RETRIES_LEFT).mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0).clamp(RETRY_MIN, RETRY_MAX)
+    (left / RETRY_DIVISOR).mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0).clamp(RETRY_MIN, RETRY_MAX)
 }
 
 /// The time from `now` until `at`; zero if it has passed.
@@ -51,11 +53,12 @@ pub fn left(at: UnixTime, now: UnixTime) -> Duration {
     Duration::from_secs(at.as_secs().saturating_sub(now.as_secs()))
 }
 
-/// Waits until the wall clock shows `at`.
+/// Waits until the wall clock reaches `at`.
 pub async fn reached(at: UnixTime) {
     reached_by(UnixTime::now, at).await;
 }
 
+/// [`reached`] with a `clock` that tests can replace.
 async fn reached_by(clock: impl Fn() -> UnixTime, at: UnixTime) {
     loop {
         let left = left(at, clock());
@@ -88,15 +91,15 @@ mod tests {
     proptest! {
         #[test]
         fn it_is_two_thirds_of_the_life_since_the_issue_and_the_same_at_each_look(
-            life in 10..1_000_000_000_i64,
+            lifetime in 10..1_000_000_000_i64,
             der in any::<[u8; 8]>(),
         ) {
             // Backdated by an hour, as by the CA.
-            let certificate = certificate(1_000_000, 1_000_000 + 3600 + life);
+            let certificate = certificate(1_000_000, 1_000_000 + 3600 + lifetime);
             let at = renewal_time(&certificate, &der);
-            let part = (at.as_secs() as f64 - 1_003_600.0) / life as f64;
+            let part = (at.as_secs() as f64 - 1_003_600.0) / lifetime as f64;
             // Rounding down loses up to one second.
-            prop_assert!((0.6166 - 1.0 / life as f64..=0.7167).contains(&part), "{part}");
+            prop_assert!((0.6166 - 1.0 / lifetime as f64..=0.7167).contains(&part), "{part}");
             prop_assert_eq!(renewal_time(&certificate, &der), at);
         }
     }
@@ -117,11 +120,11 @@ mod tests {
 
     #[test]
     fn retries_come_faster_as_the_end_comes_nearer_and_are_bounded() {
-        let pause = |left: u64, jitter: f64| retry_delay(Duration::from_secs(left), jitter);
-        assert_eq!(pause(0, 0.5), RETRY_MIN);
-        assert_eq!(pause(600, 0.5), Duration::from_secs(10));
-        assert_eq!(pause(30 * 86_400, 0.5), RETRY_MAX);
-        assert!(pause(600, 0.0) < pause(600, 1.0));
+        let delay = |left: u64, jitter: f64| retry_delay(Duration::from_secs(left), jitter);
+        assert_eq!(delay(0, 0.5), RETRY_MIN);
+        assert_eq!(delay(600, 0.5), Duration::from_secs(10));
+        assert_eq!(delay(30 * 86_400, 0.5), RETRY_MAX);
+        assert!(delay(600, 0.0) < delay(600, 1.0));
     }
 
     #[tokio::test(start_paused = true)]

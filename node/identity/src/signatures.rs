@@ -1,8 +1,8 @@
 //! Signatures on certificates, each verified once.
 //!
-//! A node meets the certificate of every other one again and again: in each state that it publishes, and in each handshake. All
-//! of them depend on the same few CAs. Whether a signature fits a message and a key never changes, so those that do are
-//! remembered. Trust, usage and time are checked each time.
+//! A node meets the certificate of every other node again and again: in each state that the other node publishes, and in each
+//! handshake. All certificates depend on the same few CAs. Whether a signature fits a message and a key never changes, so valid
+//! signatures are cached. Trust, usage and time are checked each time.
 
 use super::tls;
 use aws_lc_rs::digest::{Context, SHA256};
@@ -10,15 +10,15 @@ use quick_cache::sync::Cache;
 use rustls_pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm};
 use std::sync::LazyLock;
 
-/// How many signatures are remembered: one for each owner of records that a node may know. They take 2 MiB at most.
-const REMEMBERED: usize = p2p_gossip::record::MAX_OWNERS;
+/// How many signatures are cached: one for each owner of records that a node may know. They take 2 MiB at most.
+const CACHE_CAPACITY: usize = p2p_gossip::record::MAX_OWNERS;
 
-/// What was verified: the SHA-256 of algorithm, key, message and signature.
-static VERIFIED: LazyLock<Cache<[u8; 32], ()>> = LazyLock::new(|| Cache::new(REMEMBERED));
+/// The valid signatures, each as the SHA-256 of algorithm, key, message and signature.
+static VERIFIED: LazyLock<Cache<[u8; 32], ()>> = LazyLock::new(|| Cache::new(CACHE_CAPACITY));
 
-static ALGORITHMS: LazyLock<Vec<Remembering>> = LazyLock::new(|| {
+static ALGORITHMS: LazyLock<Vec<CachingAlgorithm>> = LazyLock::new(|| {
     let all = tls::provider().signature_verification_algorithms.all;
-    all.iter().map(|algorithm| Remembering(*algorithm)).collect()
+    all.iter().map(|algorithm| CachingAlgorithm(*algorithm)).collect()
 });
 
 /// All signature algorithms of [`tls::provider`], for the verification of certificates.
@@ -26,10 +26,11 @@ pub(super) fn algorithms() -> Vec<&'static dyn SignatureVerificationAlgorithm> {
     ALGORITHMS.iter().map(|algorithm| algorithm as _).collect()
 }
 
+/// A signature algorithm that skips the signatures in [`VERIFIED`].
 #[derive(Debug)]
-struct Remembering(&'static dyn SignatureVerificationAlgorithm);
+struct CachingAlgorithm(&'static dyn SignatureVerificationAlgorithm);
 
-impl SignatureVerificationAlgorithm for Remembering {
+impl SignatureVerificationAlgorithm for CachingAlgorithm {
     fn verify_signature(
         &self,
         public_key: &[u8],
@@ -37,16 +38,18 @@ impl SignatureVerificationAlgorithm for Remembering {
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
         let mut digest = Context::new(&SHA256);
-        let (of_key, of_signature) = (self.public_key_alg_id(), self.signature_alg_id());
-        for part in [of_key.as_ref(), of_signature.as_ref(), public_key, message, signature] {
+        let key_algorithm = self.public_key_alg_id();
+        let signature_algorithm = self.signature_alg_id();
+        for part in [key_algorithm.as_ref(), signature_algorithm.as_ref(), public_key, message, signature] {
+            // The lengths keep different parts from joining to the same bytes.
             digest.update(&part.len().to_be_bytes());
             digest.update(part);
         }
-        let mut key = [0; 32];
-        key.copy_from_slice(digest.finish().as_ref());
-        if VERIFIED.get(&key).is_none() {
+        let mut cache_key = [0; 32];
+        cache_key.copy_from_slice(digest.finish().as_ref());
+        if VERIFIED.get(&cache_key).is_none() {
             self.0.verify_signature(public_key, message, signature)?;
-            VERIFIED.insert(key, ());
+            VERIFIED.insert(cache_key, ());
         }
         Ok(())
     }
@@ -102,21 +105,21 @@ mod tests {
         let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).expect("a key");
         let signature = pair.sign(&SystemRandom::new(), b"certificate").expect("signed");
         let (key, signature) = (pair.public_key().as_ref(), signature.as_ref());
-        let remembering = Remembering(algorithm);
+        let caching = CachingAlgorithm(algorithm);
         let checked = |message: &[u8]| {
             let before = CHECKED.load(Ordering::Relaxed);
-            let good = remembering.verify_signature(key, message, signature).is_ok();
+            let good = caching.verify_signature(key, message, signature).is_ok();
             (good, CHECKED.load(Ordering::Relaxed) - before)
         };
         assert_eq!([checked(b"certificate"), checked(b"certificate")], [(true, 1), (true, 0)]);
         assert_eq!([checked(b"another"), checked(b"another")], [(false, 1), (false, 1)]);
         let other = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).expect("a key");
         let other = other.public_key().as_ref();
-        assert!(remembering.verify_signature(other, b"certificate", signature).is_err());
+        assert!(caching.verify_signature(other, b"certificate", signature).is_err());
         // The same bytes, divided otherwise.
-        assert!(remembering.verify_signature(key, b"certificat", &[b"e", signature].concat()).is_err());
+        assert!(caching.verify_signature(key, b"certificat", &[b"e", signature].concat()).is_err());
         // Another algorithm.
-        let other = Remembering(webpki::aws_lc_rs::ECDSA_P256_SHA384);
+        let other = CachingAlgorithm(webpki::aws_lc_rs::ECDSA_P256_SHA384);
         assert!(other.verify_signature(key, b"certificate", signature).is_err());
     }
 }

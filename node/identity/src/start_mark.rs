@@ -1,5 +1,5 @@
-//! An empty file beside a node's certificate, which says that the node has run. It outlasts the state directory, so the node can
-//! tell the loss of that directory from its first start.
+//! An empty file beside a node's certificate, which records that the node has run. The file outlasts the state directory, so the
+//! node can distinguish the loss of that directory from its first start.
 
 use p2p_persist::owner;
 use std::{
@@ -27,7 +27,7 @@ pub fn set(cert: &Path) -> io::Result<()> {
     File::open(mark.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-/// Removes the mark of an earlier cluster's node, so that the first start in a new cluster does not count as a loss.
+/// Removes the mark of an earlier cluster's node, so that the first start in a new cluster is not taken for a loss of state.
 ///
 /// # Errors
 ///

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub enum Reloaded {
     /// The files match the current identity; TLS sessions stay resumable.
     Unchanged,
-    /// New handshakes and signatures use the new identity. Open connections are left alone.
+    /// New handshakes and signatures use the new identity. Open connections are unaffected.
     Replaced,
 }
 
@@ -33,7 +33,7 @@ pub struct IdentityStore {
     expected: Expected,
     bans: Bans,
     /// Held while files are read or replaced, since certificate and key are two files that must match.
-    alone: Mutex<()>,
+    files_lock: Mutex<()>,
 }
 
 impl IdentityStore {
@@ -51,7 +51,7 @@ impl IdentityStore {
             files,
             expected,
             bans,
-            alone: Mutex::default(),
+            files_lock: Mutex::default(),
         })
     }
 
@@ -65,16 +65,16 @@ impl IdentityStore {
         self.replaced.subscribe()
     }
 
-    /// TLS for the client of `hello`: that of the current identity, with the public certificate if there is one.
+    /// The TLS configuration for the client of `hello`: the current identity's, with the public certificate if one is set.
     pub fn listener_config(&self, hello: &rustls::server::ClientHello<'_>) -> Arc<rustls::ServerConfig> {
         let cluster = self.current.load().server_config_for(hello);
         match self.public.load_full() {
-            Some(public) => super::public::beside(&cluster, public),
+            Some(public) => super::public::with_public_certificate(&cluster, public),
             None => cluster,
         }
     }
 
-    /// Shows `public` to clients that ask for its names. Returns whether it differs from the one before.
+    /// Presents `public` to clients that request one of its names. Returns whether it differs from the previous certificate.
     pub fn set_public(&self, public: &Arc<CertifiedKey>) -> bool {
         self.public.swap(Some(public.clone())).is_none_or(|before| before.cert != public.cert)
     }
@@ -92,8 +92,8 @@ impl IdentityStore {
 
     /// Reads and checks the files again. On error, the current identity is kept.
     pub fn reload(&self, now: UnixTime) -> Result<Reloaded, IdentityError> {
-        let _alone = self.alone();
-        self.take(now)
+        let _guard = self.lock_files();
+        self.reload_locked(now)
     }
 
     /// Lets `write` replace files while nothing else in this process reads or replaces them, then reloads. `write`
@@ -107,35 +107,35 @@ impl IdentityStore {
         now: UnixTime,
         write: impl FnOnce(&NodeIdentity) -> Result<(), E>,
     ) -> Result<Result<Reloaded, IdentityError>, E> {
-        let _alone = self.alone();
+        let _guard = self.lock_files();
         write(&self.current.load())?;
-        Ok(self.take(now))
+        Ok(self.reload_locked(now))
     }
 
-    /// Tells what [`Self::reload`] would do.
+    /// Reports what [`Self::reload`] would do.
     pub fn preview(&self, now: UnixTime) -> Result<Reloaded, IdentityError> {
-        let _alone = self.alone();
-        Ok(if self.fresh(now)?.is_some() { Reloaded::Replaced } else { Reloaded::Unchanged })
+        let _guard = self.lock_files();
+        Ok(if self.load_if_changed(now)?.is_some() { Reloaded::Replaced } else { Reloaded::Unchanged })
     }
 
-    fn alone(&self) -> MutexGuard<'_, ()> {
-        lock(&self.alone)
+    fn lock_files(&self) -> MutexGuard<'_, ()> {
+        lock(&self.files_lock)
     }
 
-    fn take(&self, now: UnixTime) -> Result<Reloaded, IdentityError> {
-        Ok(match self.fresh(now)? {
-            None => Reloaded::Unchanged,
-            Some(fresh) => {
-                self.current.store(Arc::new(fresh.succeeding(&self.current.load())));
-                self.replaced.send_replace(());
-                Reloaded::Replaced
-            }
-        })
+    /// [`Self::reload`] for a caller that holds `files_lock`.
+    fn reload_locked(&self, now: UnixTime) -> Result<Reloaded, IdentityError> {
+        let Some(loaded) = self.load_if_changed(now)? else { return Ok(Reloaded::Unchanged) };
+        self.current.store(Arc::new(loaded.with_sessions_of(&self.current.load())));
+        self.replaced.send_replace(());
+        Ok(Reloaded::Replaced)
     }
 
-    /// The identity in the files, if it differs from the current one.
-    fn fresh(&self, now: UnixTime) -> Result<Option<NodeIdentity>, IdentityError> {
-        let fresh = NodeIdentity::load_with(&self.files, &self.expected, self.bans.clone(), now)?;
-        Ok((!fresh.is_same_as(&self.current.load())).then_some(fresh))
+    /// The identity in the files, if it differs from the current identity.
+    fn load_if_changed(&self, now: UnixTime) -> Result<Option<NodeIdentity>, IdentityError> {
+        let loaded = NodeIdentity::load_with(&self.files, &self.expected, self.bans.clone(), now)?;
+        if loaded.is_same_as(&self.current.load()) {
+            return Ok(None);
+        }
+        Ok(Some(loaded))
     }
 }

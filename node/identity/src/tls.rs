@@ -39,6 +39,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 pub(super) struct ServerConfigs {
     /// Without P-384.
     pub(super) fast: Arc<ServerConfig>,
+    /// With all groups.
     pub(super) complete: Arc<ServerConfig>,
 }
 
@@ -57,7 +58,7 @@ impl ServerConfigs {
 /// The server configurations. Client certificates are optional, but must be of our cluster if presented. ALPN `h2`,
 /// `http/1.1` and `http/1.0`.
 ///
-/// Session tickets are encrypted with keys that both share (rotated every 6 h), so replacing the two ends the
+/// Session tickets are encrypted with keys that both share (rotated every 6 h), so replacing the two configurations ends the
 /// resumption of sessions that were verified with older trust. A resumed session is not verified again: code that
 /// accepts the connection has to check the validity period and revocations of the peer's certificate.
 ///
@@ -89,8 +90,8 @@ pub(super) fn server_configs(
 }
 
 /// The client configuration for connections between nodes: presents our certificate and accepts nodes of our cluster,
-/// whatever name was dialled; ALPN `h2`. Sessions are remembered by the dialled IP address. Nodes that share one displace each
-/// other's, and then complete full handshakes.
+/// whatever name was dialled; ALPN `h2`. Sessions are remembered by the dialled IP address. Nodes that share an address displace
+/// each other's sessions, and then complete full handshakes.
 pub(super) fn peer_client_config(
     chain: Vec<CertificateDer<'static>>,
     key: &NodeKey,
@@ -106,7 +107,7 @@ pub(super) fn peer_client_config(
     Ok(Arc::new(config))
 }
 
-/// The client configuration for a node whose certificate has expired: presents none, accepts nodes of its cluster; ALPN
+/// The client configuration for a node whose certificate has expired: presents no certificate, accepts nodes of its cluster; ALPN
 /// `h2`, TLS 1.3 only, no resumption.
 pub(super) fn anonymous_client_config(trust: Arc<Trust>) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -146,7 +147,7 @@ impl Verifier {
     }
 }
 
-/// Uses rustls's own variants where they contain all there is to say, since they determine the alert that the peer
+/// Uses rustls's own variants where they lose no detail, since the variant determines the alert that the peer
 /// receives. Other errors are wrapped, for [`explain`](super::explain).
 fn to_rustls(error: TrustError, now: UnixTime) -> rustls::Error {
     let reason = match error {

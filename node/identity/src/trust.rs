@@ -126,7 +126,7 @@ pub enum TrustError {
     #[error("the certificate of {} is not valid until {}; check both clocks", .0.spiffe, instant::rfc3339(.0.not_before))]
     NotYetValid(Box<PeerCertificate>),
     /// The chain violates another rule of RFC 5280.
-    #[error("the certificate of {spiffe} does not verify: {}", explained(reason))]
+    #[error("the certificate of {spiffe} does not verify: {}", explain_chain_error(reason))]
     Chain {
         /// The id in the certificate; unproven.
         spiffe: SpiffeId,
@@ -138,12 +138,13 @@ pub enum TrustError {
     Signature(SpiffeId),
 }
 
-fn explained(reason: &webpki::Error) -> String {
-    match matches!(reason, webpki::Error::RequiredEkuNotFoundContext(_)) {
-        true => format!(
+fn explain_chain_error(reason: &webpki::Error) -> String {
+    if matches!(reason, webpki::Error::RequiredEkuNotFoundContext(_)) {
+        format!(
             "it or its CA lacks an extended key usage; a node needs both serverAuth and clientAuth ({reason:?})"
-        ),
-        false => format!("{reason:?}"),
+        )
+    } else {
+        format!("{reason:?}")
     }
 }
 
@@ -153,7 +154,7 @@ pub enum InvalidRoots {
     /// More than `MAX_ROOTS`.
     #[error("{0} trusted certificates, at most {MAX_ROOTS} are allowed")]
     TooMany(usize),
-    /// One does not parse.
+    /// A certificate does not parse.
     #[error("trusted certificate {index} is unusable: {reason}")]
     Certificate {
         /// Its position, from 1.
@@ -170,8 +171,11 @@ pub enum InvalidRoots {
 pub struct Trust {
     cluster: ClusterId,
     roots: Vec<CertificateDer<'static>>,
+    /// The CAs among `roots` that may vouch for this cluster.
     anchors: Vec<TrustAnchor<'static>>,
-    stand_alone: Vec<CertificateDer<'static>>,
+    /// The certificates among `roots` that are not CAs.
+    standalone: Vec<CertificateDer<'static>>,
+    /// A description of each root, for errors.
     labels: Vec<String>,
     bans: Bans,
 }
@@ -182,7 +186,9 @@ impl Trust {
         if roots.len() > MAX_ROOTS {
             return Err(InvalidRoots::TooMany(roots.len()));
         }
-        let (mut anchors, mut stand_alone, mut labels) = (Vec::new(), Vec::new(), Vec::new());
+        let mut anchors = Vec::new();
+        let mut standalone = Vec::new();
+        let mut labels = Vec::new();
         for (index, root) in roots.iter().enumerate() {
             let unusable = |reason| InvalidRoots::Certificate { index: index + 1, reason };
             let x509 = certificate::parse_x509(root).map_err(unusable)?;
@@ -191,12 +197,12 @@ impl Trust {
                 .to_owned();
             labels.push(label(&x509.subject().to_string(), subject_key_id(&x509)));
             if !certificate::is_ca(&x509) {
-                stand_alone.push(root.clone());
+                standalone.push(root.clone());
             } else if certificate::ca_cluster(&x509).is_none_or(|named| named == cluster) {
                 anchors.push(anchor);
             }
         }
-        Ok(Self { cluster, roots, anchors, stand_alone, labels, bans: Bans::default() })
+        Ok(Self { cluster, roots, anchors, standalone, labels, bans: Bans::default() })
     }
 
     /// The nodes that are not trusted.
@@ -231,8 +237,9 @@ impl Trust {
         now: UnixTime,
     ) -> Option<&CertificateDer<'static>> {
         self.roots.iter().find(|root| {
-            let alone = Self::new(self.cluster.clone(), vec![(*root).clone()]);
-            pin_of(root).is_some() && alone.is_ok_and(|trust| trust.verify(chain, Usage::Server, now).is_ok())
+            let only_this_root = Self::new(self.cluster.clone(), vec![(*root).clone()]);
+            pin_of(root).is_some()
+                && only_this_root.is_ok_and(|trust| trust.verify(chain, Usage::Server, now).is_ok())
         })
     }
 
@@ -251,8 +258,8 @@ impl Trust {
         usage: Usage,
         now: UnixTime,
     ) -> Result<PeerCertificate, TrustError> {
-        let peer = self.verify_but_time(chain, usage, now)?;
-        in_time(peer, now)
+        let peer = self.verify_except_period(chain, usage, now)?;
+        check_period(peer, now)
     }
 
     /// Verifies that `message` was signed ([`NodeIdentity::sign`](super::NodeIdentity::sign)) by the node with this chain (leaf
@@ -265,14 +272,15 @@ impl Trust {
         signature: &[u8],
         now: UnixTime,
     ) -> Result<PeerCertificate, TrustError> {
-        let peer = self.verify_but_time(chain, Usage::Manifest, now)?;
+        let peer = self.verify_except_period(chain, Usage::Manifest, now)?;
         if !key::verify(&peer.public_key, message, signature) {
             return Err(TrustError::Signature(peer.spiffe));
         }
-        in_time(peer, now)
+        check_period(peer, now)
     }
 
-    fn verify_but_time<C: AsRef<[u8]>>(
+    /// All checks of [`Self::verify`] except for the leaf's validity period.
+    fn verify_except_period<C: AsRef<[u8]>>(
         &self,
         chain: &[C],
         usage: Usage,
@@ -296,12 +304,12 @@ impl Trust {
         }
         let leaf = CertificateDer::from(leaf.as_ref());
         let intermediates: Vec<_> = intermediates.iter().map(|c| CertificateDer::from(c.as_ref())).collect();
-        // Clamped to the leaf's validity period, which `in_time` checks later.
+        // Clamped to the leaf's validity period, which `check_period` checks later.
         let at = now.clamp(peer.not_before, peer.not_after.max(peer.not_before));
-        match self.chain(&leaf, &intermediates, usage, at) {
+        match self.validate_path(&leaf, &intermediates, usage, at) {
             Ok(issuers) => self.check_issuers(&issuers, &leaf, peer),
             Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => {
-                Err(self.other_ca(&leaf, peer.spiffe))
+                Err(self.other_ca_error(&leaf, peer.spiffe))
             }
             Err(reason) => Err(TrustError::Chain { spiffe: peer.spiffe, reason }),
         }
@@ -319,25 +327,26 @@ impl Trust {
         for der in issuers {
             let x509 = certificate::parse_x509(der)?;
             if certificate::ca_cluster(&x509).is_some_and(|named| named != self.cluster) {
-                return Err(self.other_ca(leaf, peer.spiffe));
+                return Err(self.other_ca_error(leaf, peer.spiffe));
             }
             coordinators.extend(certificate::coordinator(&x509)?);
         }
         let role = peer.spiffe.role;
-        let beyond = coordinators.iter().find(|node| !ca_may_vouch(node, role, &peer.spiffe.name)).cloned();
+        let unauthorized_issuer =
+            coordinators.iter().find(|node| !ca_may_vouch(node, role, &peer.spiffe.name)).cloned();
         let peer = peer.issued_by(coordinators);
         if let Some(node) = self.bans.banned_of(&peer) {
             return Err(TrustError::Banned(node));
         }
-        match beyond {
+        match unauthorized_issuer {
             Some(coordinator) => Err(TrustError::OtherCoordinator { spiffe: peer.spiffe, coordinator }),
             None => Ok(peer),
         }
     }
 
-    /// RFC 5280 path validation to a CA. A standalone certificate that we list is its own trust anchor, and only its
-    /// own. Returns the CAs on the path, without the root.
-    fn chain(
+    /// RFC 5280 path validation to a CA. A standalone certificate that we list is a trust anchor only for itself. Returns the CAs
+    /// on the path, without the root.
+    fn validate_path(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -346,17 +355,19 @@ impl Trust {
     ) -> Result<Vec<CertificateDer<'static>>, webpki::Error> {
         let algorithms = &signatures::algorithms();
         let end_entity = EndEntityCert::try_from(leaf)?;
-        if self.stand_alone.iter().any(|trusted| trusted == leaf) {
+        if self.standalone.iter().any(|trusted| trusted == leaf) {
             let own = [anchor_from_trusted_cert(leaf)?];
             end_entity.verify_for_usage(algorithms, &own, &[], at, usage.key_usage(), None, None)?;
             return Ok(Vec::new());
         }
-        let (anchors, usage) = (&self.anchors, usage.key_usage());
+        let anchors = &self.anchors;
+        let usage = usage.key_usage();
         let path = end_entity.verify_for_usage(algorithms, anchors, intermediates, at, usage, None, None)?;
         Ok(path.intermediate_certificates().map(|ca| ca.der().into_owned()).collect())
     }
 
-    fn other_ca(&self, leaf: &CertificateDer<'_>, spiffe: SpiffeId) -> TrustError {
+    /// The error for a `leaf` that no trusted root has issued.
+    fn other_ca_error(&self, leaf: &CertificateDer<'_>, spiffe: SpiffeId) -> TrustError {
         let issuer = certificate::parse_x509(leaf).map_or_else(
             |_| "unknown".to_owned(),
             |x509| label(&x509.issuer().to_string(), authority_key_id(&x509)),
@@ -383,7 +394,7 @@ pub(super) fn ca_may_vouch(coordinator: &NodeId, role: Role, name: &NodeId) -> b
     }
 }
 
-fn in_time(peer: PeerCertificate, now: UnixTime) -> Result<PeerCertificate, TrustError> {
+fn check_period(peer: PeerCertificate, now: UnixTime) -> Result<PeerCertificate, TrustError> {
     if now > peer.not_after {
         Err(TrustError::Expired(Box::new(peer)))
     } else if now < peer.not_before {

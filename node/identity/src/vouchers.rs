@@ -1,7 +1,7 @@
 //! Vouchers: the coordinators with CAs of their own that a certificate depends on, besides the root.
 //!
 //! The chain behind a certificate shows whose CA issued it. But a worker may renew at another coordinator, and the new
-//! certificate would no longer show which one admitted the worker. So renewal adds the names of all coordinators whose
+//! certificate would no longer show which coordinator admitted the worker. So renewal adds the names of all coordinators whose
 //! CAs issued earlier certificates, in a private, non-critical extension (`.4`):
 //!
 //! ```text
@@ -47,6 +47,7 @@ impl PeerCertificate {
         Ok(leaf.issued_by(issuers.iter().filter_map(|der| coordinator_of(der.as_ref()))))
     }
 
+    /// Adds the `coordinators` whose CAs are in the certificate's chain to its vouchers.
     pub(super) fn issued_by(mut self, coordinators: impl IntoIterator<Item = NodeId>) -> Self {
         for node in coordinators {
             if !self.vouchers.contains(&node) {

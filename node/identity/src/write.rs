@@ -1,6 +1,6 @@
 //! Writes certificate and key files, each completely or not at all. Keys are never readable by others.
 //!
-//! One file may hold both a key and certificates, so writing either keeps the other.
+//! One file may hold both a key and certificates, so writing either preserves the other.
 
 use super::pem;
 use p2p_persist::owner;
@@ -12,9 +12,9 @@ use std::{
 };
 
 /// Mode of certificate files.
-const PUBLIC: u32 = 0o644;
+const CERTIFICATE_MODE: u32 = 0o644;
 /// Mode of key files.
-const PRIVATE: u32 = 0o600;
+const KEY_MODE: u32 = 0o600;
 
 /// A file could not be written. Files newly created by the same call were removed.
 #[derive(Debug, thiserror::Error)]
@@ -26,37 +26,41 @@ pub struct WriteError {
     pub source: io::Error,
 }
 
+/// What to do if the file to write already exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfExists {
+    Fail,
+    Replace,
+}
+
 /// One file to write.
 pub(super) struct NewFile {
     path: PathBuf,
     contents: String,
     mode: u32,
-    replace: bool,
+    if_exists: IfExists,
 }
 
 impl NewFile {
-    /// A certificate; `replace` allows the file to exist.
-    pub(super) fn certificate(path: PathBuf, pem: String, replace: bool) -> Self {
-        let key = if replace { pem::sections(&path, "PRIVATE KEY") } else { String::new() };
-        Self { path, mode: if key.is_empty() { PUBLIC } else { PRIVATE }, contents: key + &pem, replace }
+    /// A certificate. If it replaces a file that also holds a key, the key stays, and the file gets mode 0600.
+    pub(super) fn certificate(path: PathBuf, pem: String, if_exists: IfExists) -> Self {
+        let key = match if_exists {
+            IfExists::Replace => pem::sections(&path, "PRIVATE KEY"),
+            IfExists::Fail => String::new(),
+        };
+        let mode = if key.is_empty() { CERTIFICATE_MODE } else { KEY_MODE };
+        Self { path, mode, contents: key + &pem, if_exists }
     }
 
-    /// A private key, mode 0600; `replace` allows the file to exist.
-    pub(super) fn key(path: PathBuf, pem: String, replace: bool) -> Self {
-        Self { path, contents: pem, mode: PRIVATE, replace }
+    /// A private key, mode 0600.
+    pub(super) fn key(path: PathBuf, pem: String, if_exists: IfExists) -> Self {
+        Self { path, contents: pem, mode: KEY_MODE, if_exists }
     }
 }
 
 /// Writes the files in order and returns their paths. On failure, new files are removed so that the call can be repeated.
 pub(super) fn write_all(mut files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteError> {
-    files.dedup_by(|next, first| {
-        let same = next.path == first.path;
-        if same {
-            first.contents += &next.contents;
-            first.mode &= next.mode;
-        }
-        same
-    });
+    merge_same_path(&mut files);
     let mut created: Vec<&Path> = Vec::new();
     for file in &files {
         let is_new = !file.path.exists();
@@ -75,18 +79,34 @@ pub(super) fn write_all(mut files: Vec<NewFile>) -> Result<Vec<PathBuf>, WriteEr
     Ok(files.into_iter().map(|file| file.path).collect())
 }
 
-/// Durably moves the key in `from` to `to` in the same directory.
+/// Joins neighbours that have the same path, as a key and its certificate may. The joined file gets the stricter mode.
+fn merge_same_path(files: &mut Vec<NewFile>) {
+    files.dedup_by(|next, first| {
+        let is_same_path = next.path == first.path;
+        if is_same_path {
+            first.contents += &next.contents;
+            first.mode &= next.mode;
+        }
+        is_same_path
+    });
+}
+
+/// Durably moves the key in `from` to `to` in the same directory. Certificates that `to` holds stay in that file.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), WriteError> {
-    let failed = |source| WriteError { path: to.to_owned(), source };
+    move_key(from, to).map_err(|source| WriteError { path: to.to_owned(), source })
+}
+
+fn move_key(from: &Path, to: &Path) -> io::Result<()> {
     let certificates = pem::sections(to, "CERTIFICATE");
-    let moved = if certificates.is_empty() {
-        owner::rename(from, to)
+    if certificates.is_empty() {
+        owner::rename(from, to)?;
     } else {
-        let both =
-            |key: String| NewFile::key(to.to_owned(), format!("{}\n{certificates}", key.trim_end()), true);
-        fs::read_to_string(from).and_then(|key| write(&both(key))).and_then(|()| owner::remove_file(from))
-    };
-    moved.and_then(|()| File::open(directory_of(to))?.sync_all()).map_err(failed)
+        let key = fs::read_to_string(from)?;
+        let contents = format!("{}\n{certificates}", key.trim_end());
+        write(&NewFile::key(to.to_owned(), contents, IfExists::Replace))?;
+        owner::remove_file(from)?;
+    }
+    File::open(directory_of(to))?.sync_all()
 }
 
 fn directory_of(path: &Path) -> &Path {
@@ -102,13 +122,13 @@ fn write(file: &NewFile) -> io::Result<()> {
     aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
     let temporary = directory.join(format!(".tmp-{:016x}", u64::from_be_bytes(random)));
     let written = write_synced(&temporary, file).and_then(|()| {
-        if file.replace {
+        if file.if_exists == IfExists::Replace {
             owner::rename(&temporary, &file.path)
         } else {
             owner::hard_link(&temporary, &file.path)
         }
     });
-    if written.is_err() || !file.replace {
+    if written.is_err() || file.if_exists == IfExists::Fail {
         match owner::remove_file(&temporary) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -128,7 +148,7 @@ fn write_synced(path: &Path, file: &NewFile) -> io::Result<()> {
     opened.write_all(file.contents.as_bytes())?;
     // A file that root replaces keeps its owner, or the node could no longer read it. Only root can change owners, so
     // errors are ignored.
-    if file.replace
+    if file.if_exists == IfExists::Replace
         && let Ok(old) = fs::symlink_metadata(&file.path)
     {
         fchown(&opened, Some(old.uid()), Some(old.gid())).ok();
@@ -154,8 +174,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ca_key.pem");
         fs::write(&path, "precious").unwrap();
-        let other = NewFile::certificate(directory.path().join("a.pem"), "new".into(), false);
-        let error = write_all(vec![other, NewFile::key(path.clone(), "new".into(), false)]).unwrap_err();
+        let other = NewFile::certificate(directory.path().join("a.pem"), "new".into(), IfExists::Fail);
+        let error =
+            write_all(vec![other, NewFile::key(path.clone(), "new".into(), IfExists::Fail)]).unwrap_err();
         assert_eq!(error.source.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
         assert_eq!(names(directory.path()), ["ca_key.pem"], "nothing half-done stays");
@@ -168,7 +189,7 @@ mod tests {
         fs::create_dir(directory.path().join("new")).unwrap();
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        write_all(vec![NewFile::key(path.clone(), "new".into(), true)]).unwrap();
+        write_all(vec![NewFile::key(path.clone(), "new".into(), IfExists::Replace)]).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(names(path.parent().unwrap()), ["w_key.pem"]);
@@ -182,7 +203,7 @@ mod tests {
         if let Err(error) = std::os::unix::fs::chown(&path, Some(1000), Some(1000)) {
             return p2p_testkit::skip(&format!("only root can change owners ({error})"));
         }
-        write_all(vec![NewFile::key(path.clone(), "new".into(), true)]).unwrap();
+        write_all(vec![NewFile::key(path.clone(), "new".into(), IfExists::Replace)]).unwrap();
         let written = fs::metadata(&path).unwrap();
         assert_eq!((written.uid(), written.gid(), written.mode() & 0o777), (1000, 1000, 0o600));
     }

@@ -10,7 +10,7 @@ use super::{
     instant,
     pem::{self, FileError},
     pinned::pin_of,
-    write::{NewFile, WriteError, write_all},
+    write::{IfExists, NewFile, WriteError, write_all},
 };
 use aws_lc_rs::digest::{SHA256, digest};
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -52,7 +52,7 @@ pub enum BackupError {
 /// The marker of a CA's last backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBackup {
-    /// SHA-256 of the CA's public key, hexadecimal; backups of other keys do not count.
+    /// SHA-256 of the CA's public key, hexadecimal; backups of other keys are ignored.
     pub ca_pin: String,
     /// When the backup was made, in Unix seconds.
     pub made_at: u64,
@@ -76,7 +76,7 @@ pub struct Contents {
 
 /// The fields that identify format and version, read before the rest.
 #[derive(Deserialize)]
-struct Header {
+struct BackupHeader {
     format: String,
     version: u32,
 }
@@ -113,7 +113,7 @@ impl Contents {
     ///
     /// [`BackupError::NotABackup`] or [`BackupError::Newer`].
     pub fn parse(bytes: &[u8]) -> Result<Self, BackupError> {
-        let header: Header = serde_json::from_slice(bytes).map_err(|_| BackupError::NotABackup)?;
+        let header: BackupHeader = serde_json::from_slice(bytes).map_err(|_| BackupError::NotABackup)?;
         if header.format != FORMAT {
             return Err(BackupError::NotABackup);
         }
@@ -129,10 +129,11 @@ impl Contents {
     ///
     /// [`BackupError::Ca`] when they do not.
     pub fn ca(&self) -> Result<Ca, BackupError> {
-        Ok(match self.below_a_root {
-            true => Ca::from_issuer_pem(&self.ca_cert, &self.ca_key)?,
-            false => Ca::from_pem(&self.ca_cert, &self.ca_key)?,
-        })
+        if self.below_a_root {
+            Ok(Ca::from_issuer_pem(&self.ca_cert, &self.ca_key)?)
+        } else {
+            Ok(Ca::from_pem(&self.ca_cert, &self.ca_key)?)
+        }
     }
 
     /// When the backup was made, RFC 3339.
@@ -150,12 +151,12 @@ impl Contents {
             return Err(BackupError::Exists(out.to_owned()));
         }
         let marker = self.marker(&self.ca()?, ca_key);
-        write_all(vec![NewFile::key(out.to_owned(), encrypted, false), marker])?;
+        write_all(vec![NewFile::key(out.to_owned(), encrypted, IfExists::Fail), marker])?;
         Ok(())
     }
 
     /// Restores the CA to `ssl_ca_cert_file` and `ssl_ca_key_file`; keys get mode 0600. An existing file of trusted
-    /// certificates is kept if it contains those of the backup. Returns the files written, key first.
+    /// certificates stays if it contains the backup's roots. Returns the files written, key first.
     ///
     /// # Errors
     ///
@@ -165,25 +166,27 @@ impl Contents {
         let ca = self.ca()?;
         let roots = pem::certificates(self.roots.as_bytes()).map_err(CaError::from)?;
         let marker = self.marker(&ca, key);
-        let mut files = vec![NewFile::key(key.to_owned(), ca.key_pem(), false)];
+        let mut files = vec![NewFile::key(key.to_owned(), ca.key_pem(), IfExists::Fail)];
         if self.below_a_root {
-            files.push(NewFile::certificate(issuer_cert_path(key), self.ca_cert, false));
+            files.push(NewFile::certificate(issuer_cert_path(key), self.ca_cert, IfExists::Fail));
         }
         if !cert.exists() {
-            files.push(NewFile::certificate(cert.to_owned(), self.roots, false));
-        } else if !holds_all(&pem::read_certificates(cert)?, &roots) {
+            files.push(NewFile::certificate(cert.to_owned(), self.roots, IfExists::Fail));
+        } else if !contains_all(&pem::read_certificates(cert)?, &roots) {
             return Err(BackupError::Exists(cert.to_owned()));
         }
         files.push(marker);
-        let mut files = write_all(files)?;
-        files.pop();
-        Ok(files)
+        let mut written = write_all(files)?;
+        // The marker came last, and is not reported as a restored file.
+        written.pop();
+        Ok(written)
     }
 
+    /// The marker file that records this backup of `ca`.
     fn marker(&self, ca: &Ca, ca_key: &Path) -> NewFile {
         let last = LastBackup { ca_pin: pin(ca), made_at: self.made_at_unix };
         let text = serde_json::to_string_pretty(&last).expect("two plain fields serialize");
-        NewFile::certificate(marker_path(ca_key), text + "\n", true)
+        NewFile::certificate(marker_path(ca_key), text + "\n", IfExists::Replace)
     }
 }
 
@@ -206,11 +209,11 @@ pub fn check_free(ca_key: &Path) -> Result<(), BackupError> {
     }
 }
 
-fn holds_all(there: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> bool {
-    roots.iter().all(|root| there.contains(root))
+fn contains_all(existing: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> bool {
+    roots.iter().all(|root| existing.contains(root))
 }
 
-/// The last backup of the CA with this key, according to the marker beside it; `None` if there was none, or if the CA
+/// The last backup of the CA with this key, according to the marker beside it; `None` if there was no backup, or if the CA
 /// was replaced since.
 ///
 /// # Errors
@@ -225,13 +228,13 @@ pub fn last(ca_key: &Path) -> Result<Option<LastBackup>, BackupError> {
     };
     let key = String::from_utf8_lossy(&pem::read(ca_key)?).into_owned();
     let key = KeyPair::from_pem(&key).map_err(|_| CaError::Key)?;
-    let present = hex(digest(&SHA256, &key.subject_public_key_info()).as_ref());
-    // An unreadable marker counts as no backup.
+    let current_pin = hex(digest(&SHA256, &key.subject_public_key_info()).as_ref());
+    // An unreadable marker is treated as no backup.
     let last: Option<LastBackup> = serde_json::from_slice(&text).ok();
-    Ok(last.filter(|last| last.ca_pin == present))
+    Ok(last.filter(|last| last.ca_pin == current_pin))
 }
 
-/// The file whose presence says that the CA with this key is a throw-away, and needs no backup. `p2pctl dev` creates it.
+/// The file whose presence means that the CA with this key is a throw-away, and needs no backup. `p2pctl dev` creates it.
 pub fn disposable_mark(ca_key: &Path) -> PathBuf {
     beside_key(ca_key, "disposable")
 }

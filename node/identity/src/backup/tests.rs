@@ -96,7 +96,7 @@ fn a_ca_that_is_there_is_never_overwritten() {
 fn what_is_no_ca_is_neither_backed_up_nor_restored() {
     let (_directory, files, ca) = with_ca();
     let good = contents(&files);
-    for (bytes, says) in [
+    for (bytes, expected_text) in [
         ("[]".to_owned(), "holds no backup of a CA"),
         (r#"{"format": "x", "version": 1}"#.to_owned(), "holds no backup of a CA"),
         (format!(r#"{{"format": "{FORMAT}", "version": 1}}"#), "holds no backup of a CA"),
@@ -106,7 +106,7 @@ fn what_is_no_ca_is_neither_backed_up_nor_restored() {
         ),
     ] {
         let error = Contents::parse(bytes.as_bytes()).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     }
     let elsewhere = tempfile::tempdir().unwrap();
     let there = files_in(elsewhere.path());

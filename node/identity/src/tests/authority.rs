@@ -69,8 +69,8 @@ fn what_a_coordinators_ca_issues_is_believed_below_the_root() {
         let chain = chain(&own, spiffe);
         assert_eq!(chain.len(), 2);
         assert_eq!(trust(&[&ca]).verify(&chain, usage, now()).unwrap().spiffe.to_string(), spiffe);
-        let alone = trust(&[&ca]).verify(&chain[..1], usage, now());
-        assert_matches!(alone, Err(TrustError::OtherCa { .. }));
+        let leaf_only = trust(&[&ca]).verify(&chain[..1], usage, now());
+        assert_matches!(leaf_only, Err(TrustError::OtherCa { .. }));
         let elsewhere = trust(&[&issuer("c")]).verify(&chain, usage, now());
         assert_matches!(elsewhere, Err(TrustError::OtherCa { .. }));
     }
@@ -199,7 +199,7 @@ fn evicting_a_coordinator_bans_what_it_signed_and_nothing_else() {
         assert_matches!(&error, TrustError::Banned(who) if *who == node("c-2"), "{usage:?}: {error}");
         assert_eq!(bans.banned_in(chain), Some(node("c-2")));
     }
-    // If the chain also contains another coordinator's CA, only the path that verification used counts.
+    // If the chain also contains another coordinator's CA, only the path that verification used matters.
     let both = [by_two[0].clone(), root(&three), root(&two)];
     assert_matches!(trust.verify(&both, Usage::Server, now()), Err(TrustError::Banned(_)));
     for chain in [&by_three, &chain(&ca, "spiffe://c/worker/w"), &chain(&ca, "spiffe://c/admin/c-2")] {
@@ -216,10 +216,11 @@ fn evicting_a_coordinator_bans_what_it_signed_and_nothing_else() {
 #[test]
 fn bans_survive_a_reload_of_certificates() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), issuer("c"));
-    let files = place(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
+    let files =
+        write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
     let store = IdentityStore::load(files, expect("w", false), now()).unwrap();
     store.bans().set(names(&["x", "w"]));
-    place(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
+    write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
     assert_eq!(store.reload(now()).unwrap(), Reloaded::Replaced, "a node may hold what peers refuse");
     let other = chain(&ca, "spiffe://c/worker/x");
     let error = store.current().trust().verify(&other, Usage::Client, now()).unwrap_err().to_string();
@@ -274,8 +275,11 @@ fn a_join_token_pins_the_root_above_a_coordinators_ca() {
     // The node sends the chain that a joining node needs.
     let directory = tempfile::tempdir().unwrap();
     let issued = own.issue(&request("spiffe://c/coordinator/c-2")).unwrap();
-    let identity =
-        NodeIdentity::load(&place(directory.path(), &issued, ca.cert_pem()), &expect("c-2", true), now());
+    let identity = NodeIdentity::load(
+        &write_identity(directory.path(), &issued, ca.cert_pem()),
+        &expect("c-2", true),
+        now(),
+    );
     let identity = identity.unwrap();
     assert_eq!(identity.chain_der().len(), 2);
     assert_eq!(identity.trust().root_of(identity.chain_der(), now()), Some(&root(&ca)));
@@ -301,7 +305,7 @@ fn prepared(files: &IdentityFiles, token: &JoinToken) -> PendingKey {
     key.with_ca(PendingCa::prepare(files, &node("c-2")).unwrap())
 }
 
-fn answered(ca: &Ca, key: &PendingKey, ca_of: &str, ca_key: &[u8]) -> Enrolled {
+fn response_of(ca: &Ca, key: &PendingKey, ca_of: &str, ca_key: &[u8]) -> Enrolled {
     let leaf = ca.certify(&request("spiffe://c/coordinator/c-2"), &proven_key(key.csr()).unwrap()).unwrap();
     let own = ca.certify_coordinator(None, &"c".parse().unwrap(), &node(ca_of), ca_key, now()).unwrap();
     Enrolled { chain: vec![leaf.to_vec()], roots: vec![root(ca).to_vec()], ca_chain: vec![own.to_vec()] }
@@ -314,7 +318,7 @@ fn a_joining_coordinator_gets_a_ca_whose_key_never_left_it() {
     let key = prepared(&files, &token);
     let again = prepared(&files, &token);
     assert_eq!(proven_key(key.ca_csr()), proven_key(again.ca_csr()), "a second try shows the same key");
-    let response = answered(&ca, &key, "c-2", &proven_key(key.ca_csr()).unwrap());
+    let response = response_of(&ca, &key, "c-2", &proven_key(key.ca_csr()).unwrap());
     key.install(&files, &token, &node("c-2"), &response, now()).unwrap();
     assert_eq!(fs::metadata(&files.ca_key).unwrap().permissions().mode() & 0o777, 0o600);
     let own = Ca::load(&files.ca_cert, &files.ca_key).unwrap();
@@ -334,7 +338,7 @@ fn a_joining_coordinator_gets_a_ca_whose_key_never_left_it() {
 
 #[test]
 fn a_ca_that_is_not_this_coordinators_changes_nothing() {
-    let (ca, stranger) = (issuer("c"), issuer("c"));
+    let (ca, other_ca) = (issuer("c"), issuer("c"));
     let other_key =
         rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().subject_public_key_info();
     type Damage<'a> = Box<dyn Fn(&PendingKey) -> Vec<Vec<u8>> + 'a>;
@@ -342,22 +346,29 @@ fn a_ca_that_is_not_this_coordinators_changes_nothing() {
     let cases: [(Damage<'_>, &str); 5] = [
         (Box::new(|_| vec![]), "holds no CA certificate for this node"),
         (Box::new(|_| vec![vec![1, 2, 3]]), "unusable"),
-        (Box::new(|key| answered(&ca, key, "c-3", &own(key)).ca_chain), "does not belong to coordinator c-2"),
         (
-            Box::new(|key| answered(&ca, key, "c-2", &other_key).ca_chain),
+            Box::new(|key| response_of(&ca, key, "c-3", &own(key)).ca_chain),
+            "does not belong to coordinator c-2",
+        ),
+        (
+            Box::new(|key| response_of(&ca, key, "c-2", &other_key).ca_chain),
             "does not belong to the CA certificate",
         ),
-        (Box::new(|key| answered(&stranger, key, "c-2", &own(key)).ca_chain), "issued by another CA"),
+        (Box::new(|key| response_of(&other_ca, key, "c-2", &own(key)).ca_chain), "issued by another CA"),
     ];
-    for (damage, says) in cases {
+    for (damage, expected_text) in cases {
         let directory = tempfile::tempdir().unwrap();
         let (files, token) = joining(&ca, directory.path());
         let key = prepared(&files, &token);
-        let good = answered(&ca, &key, "c-2", &own(&key));
+        let good = response_of(&ca, &key, "c-2", &own(&key));
         let response = Enrolled { ca_chain: damage(&key), ..good };
         let error = key.install(&files, &token, &node("c-2"), &response, now()).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
-        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2, "only the waiting keys: {says}");
+        assert!(error.contains(expected_text), "{error}");
+        assert_eq!(
+            fs::read_dir(directory.path()).unwrap().count(),
+            2,
+            "only the waiting keys: {expected_text}"
+        );
     }
 }
 
@@ -366,7 +377,7 @@ fn a_coordinators_join_that_was_cut_off_is_completed() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), issuer("c"));
     let (files, token) = joining(&ca, directory.path());
     let key = prepared(&files, &token);
-    let response = answered(&ca, &key, "c-2", &proven_key(key.ca_csr()).unwrap());
+    let response = response_of(&ca, &key, "c-2", &proven_key(key.ca_csr()).unwrap());
     fs::write(&files.ca_cert, ca.cert_pem()).unwrap();
     fs::write(files.issuer_cert(), pem::to_text(&response.ca_chain[0])).unwrap();
     assert!(complete(&files).unwrap(), "the CA's key is put in its place");

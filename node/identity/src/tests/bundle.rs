@@ -27,7 +27,7 @@ fn signed(serial: u64, roots: &[&Ca], signers: &[&Ca]) -> Bundle {
 
 /// A worker below `ca` and its anchors.
 fn worker(directory: &Path, ca: &Ca) -> (Arc<IdentityStore>, Arc<Anchors>) {
-    let files = place(directory, &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
+    let files = write_identity(directory, &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
     again(directory, files)
 }
 
@@ -78,7 +78,7 @@ fn what_is_not_to_be_believed_changes_nothing() {
         let other = issuer("d");
         Bundle::sign(&"d".parse().unwrap(), 6, &[root(&other)], &[&key]).unwrap()
     };
-    for (wire, says) in [
+    for (wire, expected_text) in [
         (signed(6, &[&new], &[&new]).wire(), "trust bundle 6 is signed by no root that is trusted here"),
         (&unsigned, "signed by no root"),
         (&swapped, "signed by no root"),
@@ -88,7 +88,7 @@ fn what_is_not_to_be_believed_changes_nothing() {
         (signed(6, &[&new], &[&old]).wire(), "this node's own certificate would lead to no trusted root"),
     ] {
         let error = anchors.accept(wire, now()).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     }
     assert_eq!((anchors.serial(), fs::read_to_string(&identity.files().ca_cert).unwrap()), (5, before));
 }
@@ -102,7 +102,7 @@ fn a_malformed_bundle_is_not_even_looked_at() {
     };
     let leaf = ca.issue(&request("spiffe://c/worker/w")).unwrap();
     let many: Vec<_> = (0..9).map(|_| root(&issuer("c"))).collect();
-    for (made, says) in [
+    for (made, expected_text) in [
         (make(0, vec![root(&ca)]), "its serial is 0"),
         (make(1, vec![]), "no root, or too many"),
         (make(1, many), "no root, or too many"),
@@ -112,7 +112,7 @@ fn a_malformed_bundle_is_not_even_looked_at() {
         (make(1, vec![CertificateDer::from(vec![1, 2, 3])]), "a root is not a certificate"),
     ] {
         let error = made.unwrap_err();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     }
     let mut wire = signed(1, &[&ca], &[&ca]).wire().clone();
     wire.body = vec![0xff; 10].into();
@@ -127,15 +127,16 @@ fn the_last_bundle_is_followed_from_either_root_and_stand_alone_certificates_sta
     let last = signed(3, &[&new], &[&old, &new]);
     // A node that was set up after the rotation began and knows only the new root.
     let directory = tempfile::tempdir().unwrap();
-    let alone = self_signed(&request("spiffe://c/worker/alone")).unwrap();
+    let standalone = self_signed(&request("spiffe://c/worker/alone")).unwrap();
     let issued = new.issue(&request("spiffe://c/worker/w")).unwrap();
-    let files = place(directory.path(), &issued, &format!("{}{}", new.cert_pem(), alone.cert_pem));
+    let files =
+        write_identity(directory.path(), &issued, &format!("{}{}", new.cert_pem(), standalone.cert_pem));
     let (identity, anchors) = again(directory.path(), files);
     assert!(anchors.accept(last.wire(), now()).unwrap());
-    assert_eq!(identity.current().trust().roots(), [root(&new), alone.der().clone()]);
+    assert_eq!(identity.current().trust().roots(), [root(&new), standalone.der().clone()]);
     // A node that missed the whole rotation but has a certificate below the new root.
     let directory = tempfile::tempdir().unwrap();
-    let files = place(directory.path(), &issued, &format!("{}{}", old.cert_pem(), new.cert_pem()));
+    let files = write_identity(directory.path(), &issued, &format!("{}{}", old.cert_pem(), new.cert_pem()));
     let (_, anchors) = again(directory.path(), files);
     assert!(anchors.accept(last.wire(), now()).unwrap());
 }
@@ -161,7 +162,7 @@ fn the_roots_keys_are_staged_switched_and_found_at_each_step() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), issuer("c"));
     let mut leaf = request("spiffe://c/coordinator/k");
     leaf.sans = vec!["k.example".parse().unwrap(), "10.0.0.1".parse().unwrap()];
-    let files = place(directory.path(), &ca.issue(&leaf).unwrap(), ca.cert_pem());
+    let files = write_identity(directory.path(), &ca.issue(&leaf).unwrap(), ca.cert_pem());
     fs::write(&files.ca_key, ca.key_pem()).unwrap();
     let staged = rotation::stage(&files, &cluster(), now()).unwrap();
     let find = |pem: &str| rotation::root(&files, pem, 1).map(|ca| ca.key_pem());

@@ -56,7 +56,7 @@ fn default_names_that_the_ca_forbids_are_left_out() {
 }
 
 #[test]
-fn a_forbidden_name_that_was_asked_for_is_named_before_anything_is_written() {
+fn a_requested_forbidden_name_is_reported_before_anything_is_written() {
     let ca = shop();
     let error = generate_with(ca.path(), "w.bank.example").unwrap_err().to_string();
     assert!(error.ends_with("do not permit w.bank.example"), "{error}");

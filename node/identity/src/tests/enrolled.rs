@@ -39,7 +39,7 @@ fn pending(files: &IdentityFiles) -> PathBuf {
 }
 
 #[test]
-fn a_checked_answer_becomes_three_files_that_hold_together() {
+fn a_checked_response_becomes_three_matching_files() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), issuer("shop"));
     let (files, token) = (files_in(directory.path()), token(&ca));
     let first = PendingKey::prepare(&files, &node("n"), &token.pins).unwrap();
@@ -48,10 +48,10 @@ fn a_checked_answer_becomes_three_files_that_hold_together() {
     let key = PendingKey::prepare(&files, &node("n"), &token.pins).unwrap();
     assert_eq!(proven_key(key.csr()), proven_key(first.csr()));
 
-    let stranger = issuer("shop");
+    let foreign = issuer("shop");
     let chain = vec![certified(&ca, key.csr(), "spiffe://shop/worker/n")];
     let response =
-        Enrolled { chain, roots: vec![root(&stranger).to_vec(), root(&ca).to_vec()], ca_chain: vec![] };
+        Enrolled { chain, roots: vec![root(&foreign).to_vec(), root(&ca).to_vec()], ca_chain: vec![] };
     key.install(&files, &token, &node("n"), &response, now()).unwrap();
     assert!(!pending(&files).exists());
     assert_eq!(fs::metadata(&files.key).unwrap().permissions().mode() & 0o777, 0o600);
@@ -60,11 +60,11 @@ fn a_checked_answer_becomes_three_files_that_hold_together() {
 }
 
 #[test]
-fn an_answer_that_is_not_for_us_changes_nothing() {
+fn a_response_that_is_not_for_us_changes_nothing() {
     let (ca, other) = (issuer("shop"), issuer("shop"));
     let token = token(&ca);
-    let stranger = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-    let strangers = rcgen::CertificateParams::default().serialize_request(&stranger).unwrap();
+    let foreign = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let foreign_request = rcgen::CertificateParams::default().serialize_request(&foreign).unwrap();
     type Make<'a> = Box<dyn Fn(&[u8]) -> Vec<u8> + 'a>;
     let ours = |spiffe: &'static str| -> Make<'_> { Box::new(|csr| certified(&ca, csr, spiffe)) };
     let cases: [(Make<'_>, &Ca, &str); 7] = [
@@ -73,18 +73,26 @@ fn an_answer_that_is_not_for_us_changes_nothing() {
         (ours("spiffe://shop/coordinator/n"), &ca, "the certificate of spiffe://shop/coordinator/n"),
         (ours("spiffe://shop/admin/n"), &ca, "the certificate of spiffe://shop/admin/n"),
         (Box::new(|csr| certified(&other, csr, "spiffe://shop/worker/n")), &ca, "issued by another CA"),
-        (Box::new(|_| certified(&ca, strangers.der(), "spiffe://shop/worker/n")), &ca, "for another key"),
+        (
+            Box::new(|_| certified(&ca, foreign_request.der(), "spiffe://shop/worker/n")),
+            &ca,
+            "for another key",
+        ),
         (Box::new(|_| vec![1, 2, 3]), &ca, "unusable"),
     ];
-    for (make, sent, says) in cases {
+    for (make, sent, expected_text) in cases {
         let directory = tempfile::tempdir().unwrap();
         let files = files_in(directory.path());
         let key = PendingKey::prepare(&files, &node("n"), &token.pins).unwrap();
         let response =
             Enrolled { chain: vec![make(key.csr())], roots: vec![root(sent).to_vec()], ca_chain: vec![] };
         let error = key.install(&files, &token, &node("n"), &response, now()).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
-        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "only the waiting key: {says}");
+        assert!(error.contains(expected_text), "{error}");
+        assert_eq!(
+            fs::read_dir(directory.path()).unwrap().count(),
+            1,
+            "only the waiting key: {expected_text}"
+        );
     }
 }
 
@@ -117,9 +125,9 @@ fn trusted_certificates_of_another_cluster_are_in_the_way() {
 }
 
 #[test]
-fn only_a_coordinator_below_a_pinned_root_may_be_told_a_secret() {
+fn only_a_coordinator_below_a_pinned_root_may_receive_a_secret() {
     let (ca, other) = (issuer("shop"), issuer("shop"));
-    let asked = |issuer: &Ca, leaf: &LeafRequest, sent: &[&Ca], cluster: &str| {
+    let connect = |issuer: &Ca, leaf: &LeafRequest, sent: &[&Ca], cluster: &str| {
         let cluster: ClusterId = cluster.parse().unwrap();
         let verifier = PinnedCoordinator::new(&JoinToken { cluster, ..token(&ca) });
         let leaf = issuer.issue(leaf).unwrap();
@@ -130,22 +138,22 @@ fn only_a_coordinator_below_a_pinned_root_may_be_told_a_secret() {
         verified.map(drop).map_err(|error| explain::tls(&error))
     };
     let good = request("spiffe://shop/coordinator/c");
-    assert_eq!(asked(&ca, &good, &[&ca], "shop"), Ok(()));
-    assert_eq!(asked(&ca, &good, &[&other, &ca], "shop"), Ok(()));
+    assert_eq!(connect(&ca, &good, &[&ca], "shop"), Ok(()));
+    assert_eq!(connect(&ca, &good, &[&other, &ca], "shop"), Ok(()));
     let old = old_issuer("shop");
-    for (result, says) in [
-        (asked(&ca, &good, &[], "shop"), "no CA certificate that the join token pins"),
-        (asked(&other, &good, &[&other], "shop"), "no CA certificate that the join token pins"),
-        (asked(&other, &good, &[&ca], "shop"), "issued by another CA"),
+    for (result, expected_text) in [
+        (connect(&ca, &good, &[], "shop"), "no CA certificate that the join token pins"),
+        (connect(&other, &good, &[&other], "shop"), "no CA certificate that the join token pins"),
+        (connect(&other, &good, &[&ca], "shop"), "issued by another CA"),
         (
-            asked(&ca, &request("spiffe://shop/worker/w"), &[&ca], "shop"),
+            connect(&ca, &request("spiffe://shop/worker/w"), &[&ca], "shop"),
             "spiffe://shop/worker/w is not a coordinator",
         ),
-        (asked(&ca, &request("spiffe://shop/admin/a"), &[&ca], "shop"), "may not serve as a node"),
-        (asked(&ca, &good, &[&ca], "other"), "belongs to cluster shop"),
+        (connect(&ca, &request("spiffe://shop/admin/a"), &[&ca], "shop"), "may not serve as a node"),
+        (connect(&ca, &good, &[&ca], "other"), "belongs to cluster shop"),
     ] {
         let error = result.unwrap_err();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     }
     let verifier = PinnedCoordinator::new(&JoinToken { pins: pins(&old), ..token(&ca) });
     let leaf = old.issue(&expired("spiffe://shop/coordinator/c")).unwrap();

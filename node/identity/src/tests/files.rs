@@ -57,7 +57,7 @@ fn one_run_makes_a_cluster_whose_certificates_verify() {
 }
 
 #[test]
-fn inspect_tells_what_is_in_a_certificate() {
+fn inspect_describes_a_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let out = directory.path();
     generate(&cluster_request(out), now()).unwrap();
@@ -230,7 +230,7 @@ fn a_leaf_is_no_ca_and_never_outlives_one() {
 }
 
 #[test]
-fn issued_certificates_carry_what_rfc_5280_asks() {
+fn issued_certificates_carry_what_rfc_5280_requires() {
     let ca = issuer("c");
     let der = |pem: &str| pem::certificates(pem.as_bytes()).unwrap().remove(0);
     let (ca_der, leaf_der) = (der(ca.cert_pem()), ca.issue(&request("spiffe://c/admin/a")).unwrap());

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// What each side learned about the other.
-struct Seen {
+struct HandshakeOutcome {
     client: Option<String>,
     server: Option<String>,
     alpn: Option<Vec<u8>>,
@@ -18,15 +18,18 @@ fn peer(certificates: Option<&[CertificateDer<'_>]>) -> Option<String> {
 }
 
 /// A handshake and one byte each way over memory; errors of (client, server).
-async fn shake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> (io::Result<Seen>, io::Result<()>) {
+async fn shake(
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+) -> (io::Result<HandshakeOutcome>, io::Result<()>) {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let serve = async {
         let mut stream = TlsAcceptor::from(server).accept(far).await?;
         stream.read_u8().await?;
-        let seen = peer(stream.get_ref().1.peer_certificates());
+        let outcome = peer(stream.get_ref().1.peer_certificates());
         stream.write_u8(1).await?;
         stream.flush().await?;
-        Ok::<_, io::Error>(seen)
+        Ok::<_, io::Error>(outcome)
     };
     let dial = async {
         // A name that is not in the certificate: nodes are identified by SPIFFE id.
@@ -43,7 +46,9 @@ async fn shake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> (io::Res
         ))
     };
     match tokio::join!(dial, serve) {
-        (Ok((server, alpn, kind)), Ok(client)) => (Ok(Seen { client, server, alpn, kind }), Ok(())),
+        (Ok((server, alpn, kind)), Ok(client)) => {
+            (Ok(HandshakeOutcome { client, server, alpn, kind }), Ok(()))
+        }
         (dialled, served) => {
             let lost = || io::Error::other("the other side failed");
             (Err(dialled.err().unwrap_or_else(lost)), served.map(drop))
@@ -83,16 +88,16 @@ fn server(issued: &Issued, ca: &Ca) -> Arc<ServerConfig> {
 async fn two_nodes_prove_who_they_are() {
     let ca = issuer("c");
     let (a, b) = (identity(&ca, "spiffe://c/coordinator/a"), identity(&ca, "spiffe://c/worker/b"));
-    let seen = shake(a.peer_client_config(), b.server_config()).await.0.unwrap();
-    assert_eq!(seen.client.as_deref(), Some("spiffe://c/coordinator/a"));
-    assert_eq!(seen.server.as_deref(), Some("spiffe://c/worker/b"));
-    assert_eq!(seen.alpn.as_deref(), Some(b"h2".as_slice()));
-    assert_eq!(seen.kind, Some(HandshakeKind::Full));
+    let outcome = shake(a.peer_client_config(), b.server_config()).await.0.unwrap();
+    assert_eq!(outcome.client.as_deref(), Some("spiffe://c/coordinator/a"));
+    assert_eq!(outcome.server.as_deref(), Some("spiffe://c/worker/b"));
+    assert_eq!(outcome.alpn.as_deref(), Some(b"h2".as_slice()));
+    assert_eq!(outcome.kind, Some(HandshakeKind::Full));
 
     let again = shake(a.peer_client_config(), b.server_config()).await.0.unwrap();
     assert_eq!(again.kind, Some(HandshakeKind::Resumed));
-    assert_eq!(again.client, seen.client, "a resumed session knows its client");
-    assert_eq!(again.server, seen.server);
+    assert_eq!(again.client, outcome.client, "a resumed session knows its client");
+    assert_eq!(again.server, outcome.server);
 }
 
 #[tokio::test]
@@ -101,13 +106,13 @@ async fn a_client_without_certificate_is_let_in_as_nobody() {
     let mut leaf = request("spiffe://c/worker/b");
     leaf.sans = vec!["nobody.invalid".parse().unwrap()];
     let issued = ca.issue(&leaf).unwrap();
-    let seen = shake(client(None, &ca), server(&issued, &ca)).await.0.unwrap();
-    assert_eq!(seen.client, None);
-    assert_eq!(seen.alpn.as_deref(), Some(b"http/1.1".as_slice()));
+    let outcome = shake(client(None, &ca), server(&issued, &ca)).await.0.unwrap();
+    assert_eq!(outcome.client, None);
+    assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
 
     let admin = ca.issue(&request("spiffe://c/admin/alice")).unwrap();
-    let seen = shake(client(Some(&admin), &ca), server(&issued, &ca)).await.0.unwrap();
-    assert_eq!(seen.client.as_deref(), Some("spiffe://c/admin/alice"));
+    let outcome = shake(client(Some(&admin), &ca), server(&issued, &ca)).await.0.unwrap();
+    assert_eq!(outcome.client.as_deref(), Some("spiffe://c/admin/alice"));
 }
 
 #[tokio::test]
@@ -124,9 +129,9 @@ async fn tls_1_2_clients_prove_who_they_are_too() {
         .unwrap();
     let verifier = Arc::new(tls::Verifier::new(node.trust()));
     config.dangerous().set_certificate_verifier(verifier);
-    let seen = shake(Arc::new(config), node.server_config()).await.0.unwrap();
-    assert_eq!(seen.client.as_deref(), Some("spiffe://c/admin/alice"));
-    assert_eq!(seen.server.as_deref(), Some("spiffe://c/worker/b"));
+    let outcome = shake(Arc::new(config), node.server_config()).await.0.unwrap();
+    assert_eq!(outcome.client.as_deref(), Some("spiffe://c/admin/alice"));
+    assert_eq!(outcome.server.as_deref(), Some("spiffe://c/worker/b"));
 }
 
 /// The errors on both sides when a client presents `issued` to a node of cluster `c` below `ca`.
@@ -208,28 +213,32 @@ async fn a_dialled_server_must_be_a_node_in_time() {
 }
 
 #[tokio::test]
-async fn a_reload_shows_in_the_next_handshake() {
+async fn a_reload_applies_to_the_next_handshake() {
     let (ca, directory) = (issuer("c"), tempfile::tempdir().unwrap());
     let first = ca.issue(&request("spiffe://c/worker/b")).unwrap();
-    let files = place(directory.path(), &first, ca.cert_pem());
+    let files = write_identity(directory.path(), &first, ca.cert_pem());
     let store = IdentityStore::load(files, expect("b", false), now()).unwrap();
     let dialler = identity(&ca, "spiffe://c/worker/a");
-    let serial = |seen: &IdentityStore| seen.current().chain_der()[0].clone();
+    let serial = |store: &IdentityStore| store.current().chain_der()[0].clone();
     shake(dialler.peer_client_config(), store.current().server_config()).await.0.unwrap();
     assert_eq!(store.reload(now()).unwrap(), Reloaded::Unchanged);
 
-    let (before, held) = (serial(&store), store.current());
+    let (before, old_identity) = (serial(&store), store.current());
     let second = ca.issue(&request("spiffe://c/worker/b")).unwrap();
-    place(directory.path(), &second, ca.cert_pem());
+    write_identity(directory.path(), &second, ca.cert_pem());
     assert_eq!(store.reload(now()).unwrap(), Reloaded::Replaced);
     assert_ne!(serial(&store), before);
-    assert_eq!(held.chain_der()[0], before, "who holds the old identity keeps it whole");
-    let seen = shake(dialler.peer_client_config(), store.current().server_config()).await.0.unwrap();
-    assert_eq!(seen.kind, Some(HandshakeKind::Full), "sessions of the old identity are not resumed");
+    assert_eq!(old_identity.chain_der()[0], before, "who holds the old identity keeps it whole");
+    let outcome = shake(dialler.peer_client_config(), store.current().server_config()).await.0.unwrap();
+    assert_eq!(outcome.kind, Some(HandshakeKind::Full), "sessions of the old identity are not resumed");
 
     // With another CA in the file, certificates below the old one are no longer accepted.
     let other = issuer("c");
-    place(directory.path(), &other.issue(&request("spiffe://c/worker/b")).unwrap(), other.cert_pem());
+    write_identity(
+        directory.path(),
+        &other.issue(&request("spiffe://c/worker/b")).unwrap(),
+        other.cert_pem(),
+    );
     assert_eq!(store.reload(now()).unwrap(), Reloaded::Replaced);
     let (dialled, _) = shake(dialler.peer_client_config(), store.current().server_config()).await;
     assert!(explain::handshake(&dialled.err().unwrap()).contains("issued by another CA"));
@@ -239,8 +248,9 @@ async fn a_reload_shows_in_the_next_handshake() {
 async fn a_client_resumes_no_session_of_its_previous_identity() {
     let ca = issuer("c");
     let directory = tempfile::tempdir().unwrap();
-    let issue =
-        |ca: &Ca| place(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem());
+    let issue = |ca: &Ca| {
+        write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem())
+    };
     let store = IdentityStore::load(issue(&ca), expect("a", false), now()).unwrap();
     let server = identity(&ca, "spiffe://c/worker/b");
     let dial = async || shake(store.current().peer_client_config(), server.server_config()).await.0;
@@ -257,8 +267,9 @@ async fn a_client_resumes_no_session_of_its_previous_identity() {
 fn a_connection_that_outlasts_a_renewal_keeps_no_session_cache() {
     let ca = issuer("c");
     let directory = tempfile::tempdir().unwrap();
-    let issue =
-        || place(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem());
+    let issue = || {
+        write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/a")).unwrap(), ca.cert_pem())
+    };
     let store = IdentityStore::load(issue(), expect("a", false), now()).unwrap();
     let of_connection = store.current().peer_client_config();
     issue();
@@ -290,7 +301,7 @@ fn every_cipher_suite_is_an_aead() {
 }
 
 #[tokio::test]
-async fn what_is_no_tls_is_said_to_be_none() {
+async fn a_peer_without_tls_is_reported_as_such() {
     // Nobody reads the ClientHello, so all of it must fit.
     let (near, mut far) = tokio::io::duplex(16 * 1024);
     far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();

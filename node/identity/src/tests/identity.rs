@@ -2,14 +2,14 @@ use super::*;
 use crate::error::Warning;
 use std::{assert_matches, fs, os::unix::fs::PermissionsExt, time::Duration};
 
-/// Places `leaf` below `ca` and loads it as worker `w`.
+/// Issues `leaf` with `ca`, writes its files and loads it as worker `w`.
 fn load(
     ca: &Ca,
     leaf: &LeafRequest,
     change: impl FnOnce(&IdentityFiles, &mut Expected),
 ) -> Result<NodeIdentity, String> {
     let directory = tempfile::tempdir().unwrap();
-    let files = place(directory.path(), &ca.issue(leaf).unwrap(), ca.cert_pem());
+    let files = write_identity(directory.path(), &ca.issue(leaf).unwrap(), ca.cert_pem());
     let mut expected = expect("w", false);
     change(&files, &mut expected);
     let in_directory = format!("{}/", directory.path().display());
@@ -29,8 +29,8 @@ fn a_good_identity_loads_without_warnings() {
     assert!(identity.not_after() > in_days(29));
     assert_eq!(identity.warnings(), []);
     assert!(!identity.stands_alone());
-    let shown = format!("{identity:?}");
-    assert!(shown.starts_with("Identity { spiffe: spiffe://c/worker/w, not_after: \"20"), "{shown}");
+    let output = format!("{identity:?}");
+    assert!(output.starts_with("Identity { spiffe: spiffe://c/worker/w, not_after: \"20"), "{output}");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_key_that_others_can_read_is_a_warning() {
 fn a_self_signed_certificate_needs_to_be_listed_or_allowed() {
     let directory = tempfile::tempdir().unwrap();
     let issued = self_signed(&request("spiffe://c/worker/w")).unwrap();
-    let files = place(directory.path(), &issued, issuer("c").cert_pem());
+    let files = write_identity(directory.path(), &issued, issuer("c").cert_pem());
     let error = NodeIdentity::load(&files, &expect("w", false), now()).unwrap_err().to_string();
     assert!(error.contains("is self-signed and not listed in ssl_ca_cert_file"), "{error}");
 
@@ -128,21 +128,22 @@ fn a_self_signed_certificate_needs_to_be_listed_or_allowed() {
 #[test]
 fn nobody_reads_a_pair_that_is_half_replaced() {
     let (ca, directory) = (issuer("c"), tempfile::tempdir().unwrap());
-    let files = place(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
+    let files =
+        write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
     let store = IdentityStore::load(files.clone(), expect("w", false), now()).unwrap();
     let second = ca.issue(&request("spiffe://c/worker/w")).unwrap();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         let reader = &store;
         let rewritten = store.rewrite(now(), |_| {
             fs::write(&files.cert, &second.cert_pem)?;
-            scope.spawn(move || tell.send(reader.reload(now())));
+            scope.spawn(move || sender.send(reader.reload(now())));
             // Enough time for a reader that does not wait.
-            assert!(told.recv_timeout(Duration::from_millis(100)).is_err());
+            assert!(receiver.recv_timeout(Duration::from_millis(100)).is_err());
             fs::write(&files.key, &second.key_pem)
         });
         assert_eq!(rewritten.unwrap().unwrap(), Reloaded::Replaced);
-        assert_eq!(told.recv().unwrap().unwrap(), Reloaded::Unchanged);
+        assert_eq!(receiver.recv().unwrap().unwrap(), Reloaded::Unchanged);
     });
     assert_eq!(store.current().chain_der()[0], *second.der());
 }
@@ -150,14 +151,19 @@ fn nobody_reads_a_pair_that_is_half_replaced() {
 #[test]
 fn a_reload_is_all_or_nothing() {
     let (ca, directory) = (issuer("c"), tempfile::tempdir().unwrap());
-    let files = place(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
+    let files =
+        write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/w")).unwrap(), ca.cert_pem());
     let store = IdentityStore::load(files.clone(), expect("w", false), now()).unwrap();
     let before = store.current();
 
     fs::write(&files.cert, ca.issue(&request("spiffe://c/worker/w")).unwrap().cert_pem).unwrap();
     assert_matches!(store.reload(now()), Err(IdentityError::KeyMismatch { .. }));
     let other = issuer("d");
-    place(directory.path(), &other.issue(&request("spiffe://d/worker/w")).unwrap(), other.cert_pem());
+    write_identity(
+        directory.path(),
+        &other.issue(&request("spiffe://d/worker/w")).unwrap(),
+        other.cert_pem(),
+    );
     let error = store.reload(now()).unwrap_err().to_string();
     assert!(error.ends_with("belongs to cluster d, but this node's cluster is c"), "{error}");
     assert_eq!(store.current().chain_der(), before.chain_der());

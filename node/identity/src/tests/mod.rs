@@ -59,7 +59,7 @@ pub(super) fn files_in(directory: &Path) -> IdentityFiles {
 }
 
 /// Writes certificate, key and trusted certificates for a node to load.
-pub(super) fn place(directory: &Path, issued: &Issued, ca_pem: &str) -> IdentityFiles {
+pub(super) fn write_identity(directory: &Path, issued: &Issued, ca_pem: &str) -> IdentityFiles {
     use std::os::unix::fs::PermissionsExt;
     let files = files_in(directory);
     std::fs::write(&files.cert, &issued.cert_pem).unwrap();
@@ -77,7 +77,7 @@ pub(super) fn expect(node: &str, coordinator: bool) -> Expected {
 pub(super) fn identity(ca: &Ca, spiffe: &str) -> NodeIdentity {
     let directory = tempfile::tempdir().unwrap();
     let issued = ca.issue(&request(spiffe)).unwrap();
-    let files = place(directory.path(), &issued, ca.cert_pem());
+    let files = write_identity(directory.path(), &issued, ca.cert_pem());
     let id: SpiffeId = spiffe.parse().unwrap();
     NodeIdentity::load(&files, &expect(id.name.as_str(), id.role == Role::Coordinator), now()).unwrap()
 }

@@ -10,7 +10,7 @@ fn renewing(files: &IdentityFiles) -> PathBuf {
 fn due(directory: &Path, ca: &Ca) -> (IdentityFiles, NodeIdentity) {
     let validity = Validity { not_before: in_days(-25), not_after: in_days(5) };
     let issued = ca.issue(&LeafRequest { validity, ..request("spiffe://shop/worker/w") }).unwrap();
-    let files = place(directory, &issued, ca.cert_pem());
+    let files = write_identity(directory, &issued, ca.cert_pem());
     let identity = load(&files);
     (files, identity)
 }
@@ -20,7 +20,7 @@ fn load(files: &IdentityFiles) -> NodeIdentity {
 }
 
 /// A coordinator's response to a request.
-type Answer<'a> = &'a dyn Fn(&RenewalKey) -> Enrolled;
+type Respond<'a> = &'a dyn Fn(&RenewalKey) -> Enrolled;
 
 fn respond(ca: &Ca, key: &RenewalKey, request: &LeafRequest) -> Enrolled {
     let certificate = ca.certify(request, &proven_key(key.csr()).unwrap()).unwrap();
@@ -28,7 +28,7 @@ fn respond(ca: &Ca, key: &RenewalKey, request: &LeafRequest) -> Enrolled {
 }
 
 #[test]
-fn a_checked_answer_replaces_certificate_and_key() {
+fn a_checked_response_replaces_certificate_and_key() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), old_issuer("shop"));
     let (files, present) = due(directory.path(), &ca);
     let first = RenewalKey::prepare(&files, &node("w")).unwrap();
@@ -66,16 +66,16 @@ fn one_file_for_key_and_certificate_keeps_both_however_it_is_named() {
 }
 
 #[test]
-fn an_answer_that_is_not_ours_changes_no_file() {
+fn a_response_that_is_not_ours_changes_no_file() {
     let (directory, ca) = (tempfile::tempdir().unwrap(), old_issuer("shop"));
     let (files, present) = due(directory.path(), &ca);
-    let refused = |change: Answer<'_>| {
+    let refused = |change: Respond<'_>| {
         let key = RenewalKey::prepare(&files, &node("w")).unwrap();
         let response = change(&key);
         key.install(&files, &present, &response, None, now()).unwrap_err().to_string()
     };
     let own = request("spiffe://shop/worker/w");
-    let cases: [(&str, Answer<'_>); 6] = [
+    let cases: [(&str, Respond<'_>); 6] = [
         ("no certificate was given", &|_| Enrolled { chain: vec![], roots: vec![], ca_chain: vec![] }),
         ("for another key", &|_| Enrolled {
             chain: vec![ca.issue(&own).unwrap().der().to_vec()],
@@ -94,9 +94,9 @@ fn an_answer_that_is_not_ours_changes_no_file() {
             respond(&ca, key, &LeafRequest { validity, ..own.clone() })
         }),
     ];
-    for (says, change) in cases {
+    for (expected_text, change) in cases {
         let error = refused(change);
-        assert!(error.contains(says), "{says}: {error}");
+        assert!(error.contains(expected_text), "{expected_text}: {error}");
         assert_eq!(load(&files).chain_der(), present.chain_der());
     }
 }
@@ -107,7 +107,7 @@ fn a_renewal_may_end_earlier_unless_its_ca_ends_or_it_is_due_already() {
     // Created by hand for 135 days, two thirds of which have passed.
     let validity = Validity { not_before: in_days(-90), not_after: in_days(45) };
     let issued = ca.issue(&LeafRequest { validity, ..request("spiffe://shop/worker/w") }).unwrap();
-    let files = place(directory.path(), &issued, ca.cert_pem());
+    let files = write_identity(directory.path(), &issued, ca.cert_pem());
     let present = load(&files);
 
     let ca_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
@@ -166,7 +166,7 @@ fn what_ends_soon_is_told_unless_its_renewal_is_not_due() {
         let ca = Ca::generate(&"shop".parse().unwrap(), validity).unwrap();
         let validity = Validity { not_before: in_days(begins), not_after: in_days(ends) };
         let issued = ca.issue(&LeafRequest { validity, ..request("spiffe://shop/worker/w") }).unwrap();
-        let texts = load(&place(directory.path(), &issued, ca.cert_pem())).warnings().to_vec();
+        let texts = load(&write_identity(directory.path(), &issued, ca.cert_pem())).warnings().to_vec();
         texts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     };
     assert_eq!(warnings(900, -1, 29), "", "fresh, for thirty days");

@@ -48,7 +48,7 @@ fn a_coordinator_issues_below_the_ca_that_is_there() {
 }
 
 #[test]
-fn a_worker_without_certificate_is_told_what_to_run() {
+fn the_error_of_a_worker_without_certificate_names_the_command() {
     let directory = tempfile::tempdir().unwrap();
     let files = files_in(directory.path());
     let error = ensure(&files, &policy(false), now()).unwrap_err().to_string();
@@ -101,11 +101,14 @@ fn files_are_checked_as_a_start_would_use_them_and_none_is_changed() {
     assert!(advice.contains("`p2pctl cluster join-token create --node n-1`"), "{advice}");
     assert_eq!(look("join_token_file: token").unwrap(), [""; 0]);
     assert_eq!(look("ssl_verify: false").unwrap(), [""; 0]);
-    let notes = look("coordinator_mode: true").unwrap();
-    assert!(notes[0].ends_with("the node will create both, and with them a cluster of its own"), "{notes:?}");
+    let messages = look("coordinator_mode: true").unwrap();
+    assert!(
+        messages[0].ends_with("the node will create both, and with them a cluster of its own"),
+        "{messages:?}"
+    );
 
     let ca = issuer("c");
-    place(directory.path(), &ca.issue(&request("spiffe://c/worker/n-1")).unwrap(), ca.cert_pem());
+    write_identity(directory.path(), &ca.issue(&request("spiffe://c/worker/n-1")).unwrap(), ca.cert_pem());
     assert_eq!(look("").unwrap(), [""; 0]);
     assert!(look("coordinator_mode: true").unwrap_err().contains("grants the role worker"));
     fs::remove_file(&files.ca_cert).unwrap();

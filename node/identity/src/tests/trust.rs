@@ -15,7 +15,7 @@ fn refused(ca: &Ca, issued: &Issued, key: Option<&[u8]>) -> String {
 }
 
 #[test]
-fn verify_says_what_is_wrong() {
+fn verify_names_the_error() {
     let (ca, worker) = (old_issuer("c"), "spiffe://c/worker/w");
     let late = refused(&ca, &ca.issue(&expired(worker)).unwrap(), None);
     let yesterday = instant::rfc3339(in_days(-1));
@@ -74,9 +74,9 @@ fn every_role_verifies_for_its_own_use_only() {
     }
     let signer = ca.issue(&request("spiffe://c/token-signer/n")).unwrap();
     let error = trust.verify(&[signer.der()], Client, now()).unwrap_err().to_string();
-    let why =
+    let reason =
         "the certificate of spiffe://c/token-signer/n may not connect as a client: its role is token-signer";
-    assert_eq!(error, why);
+    assert_eq!(error, reason);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_signed_message_is_its_owners_and_unchanged() {
 }
 
 #[test]
-fn an_expired_owner_is_told_apart_from_a_forger() {
+fn an_expired_owner_is_distinguished_from_a_forger() {
     let ca = issuer("c");
     let node = identity(&ca, "spiffe://c/worker/w");
     let (trust, later) = (trust("c", &ca), in_days(60));
@@ -134,8 +134,8 @@ fn a_listed_stand_alone_certificate_vouches_for_itself_only() {
     let forged = params
         .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &own)
         .unwrap();
-    let alone = listed.verify(&[forged.der()], Usage::Server, now());
-    assert_matches!(alone, Err(TrustError::OtherCa { .. }));
+    let result = listed.verify(&[forged.der()], Usage::Server, now());
+    assert_matches!(result, Err(TrustError::OtherCa { .. }));
     let chain = [forged.der(), issued.der()];
     assert!(listed.verify(&chain, Usage::Server, now()).is_err());
 
