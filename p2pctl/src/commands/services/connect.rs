@@ -1,8 +1,8 @@
 //! `p2pctl services connect`, which has three modes:
 //!
-//! - A name alone: standard input and output carry one connection to that TCP service (`over_stdio`).
+//! - Only a name: standard input and output carry one connection to that TCP service (`over_stdio`).
 //! - A name and `--listen`: a local port leads to that TCP or HTTP service (`Port`, with a `path`).
-//! - `--listen` alone: a local port takes calls and HTTP requests for all services (`Port`, without a `path`).
+//! - Only `--listen`: a local port takes calls and HTTP requests for all services (`Port`, without a `path`).
 
 use crate::{
     commands::until_interrupted,
@@ -42,7 +42,7 @@ use std::{
     os::fd::AsFd as _,
     pin::Pin,
     sync::{Arc, OnceLock},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 use tokio::{
@@ -55,7 +55,7 @@ use tokio_util::io::StreamReader;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
-/// Pause after a failed accept: the system has run out of a resource.
+/// The delay after a failed accept, which means that the system has run out of a resource.
 const ACCEPT_DELAY: Duration = Duration::from_millis(50);
 /// The host names that an HTTP request may use besides those of this host.
 const NO_OTHER_HOSTS: &[String] = &[];
@@ -80,7 +80,7 @@ pub(crate) struct ConnectArgs {
     #[arg(required_unless_present = "listen")]
     name: Option<ServiceName>,
     /// Local address to listen on: PORT, localhost:PORT, or a loopback address and port
-    #[arg(long, value_name = "ADDRESS", value_parser = loopback)]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_loopback)]
     listen: Option<ListenAddress>,
     /// Protocol of the service. By default, p2pctl asks the node
     #[arg(long, value_parser = ["tcp", "http"], requires_all = ["name", "listen"])]
@@ -94,7 +94,7 @@ pub(crate) struct ConnectArgs {
     allow_all_users: bool,
 }
 
-fn loopback(text: &str) -> Result<ListenAddress, &'static str> {
+fn parse_loopback(text: &str) -> Result<ListenAddress, &'static str> {
     let address = ListenAddress::parse(text).filter(|address| address.socket.ip().is_loopback());
     address.ok_or(
         "expected a port, or a loopback address such as 127.0.0.1:15432, because the port has your rights",
@@ -103,11 +103,7 @@ fn loopback(text: &str) -> Result<ListenAddress, &'static str> {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let path = args.name.as_ref().map(|name| {
-        let path = MethodPath::new(name, tcp::METHOD)?;
-        args.namespace.as_ref().map_or(Ok(path.clone()), |namespace| namespace.method(&path))
-    });
-    let path = path.transpose().map_err(|error| Failure::usage(error.to_string()))?;
+    let path = tcp_method_path(args)?;
     let node = session.connect().await?;
     let address = match (args.listen, &path) {
         (Some(address), _) => address,
@@ -120,7 +116,7 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     let address = sockets.address;
     if !args.allow_all_users {
         // A trial lookup shows at once whether this system can name a connection's user.
-        tcp::owner(address, address).map_err(users_unknown)?;
+        tcp::owner(address, address).map_err(cannot_identify_users)?;
     }
     let is_http = match &args.protocol {
         Some(protocol) => OnceLock::from(protocol == "http"),
@@ -131,11 +127,19 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
     let checker = port.clone();
     // The port serves meanwhile, so that a slow node delays no client.
     let check = async {
-        if let Some(why) = checker.why_refused(scope.as_ref()).await {
-            output.note(&printable(&format!("warning: connections will be refused: {why}")));
+        if let Some(reason) = checker.refusal_reason(scope.as_ref()).await {
+            output.note(&printable(&format!("warning: connections will be refused: {reason}")));
         }
     };
     until_interrupted(beside(check, port.serve(sockets, args.allow_all_users, output))).await
+}
+
+/// The full path of the TCP method of the named service; `None` if the command names no service.
+fn tcp_method_path(args: &ConnectArgs) -> Result<Option<MethodPath>, Failure> {
+    let Some(name) = &args.name else { return Ok(None) };
+    let path = MethodPath::new(name, tcp::METHOD).map_err(|error| Failure::usage(error.to_string()))?;
+    let Some(namespace) = &args.namespace else { return Ok(Some(path)) };
+    namespace.method(&path).map(Some).map_err(|error| Failure::usage(error.to_string()))
 }
 
 /// The listening sockets of the port.
@@ -148,13 +152,13 @@ struct Sockets {
 }
 
 impl Sockets {
-    fn bind(wanted: ListenAddress, output: &Output) -> anyhow::Result<Self> {
-        let first =
-            tcp::listen(wanted.socket).with_context(|| format!("cannot listen on {}", wanted.socket))?;
+    fn bind(requested: ListenAddress, output: &Output) -> anyhow::Result<Self> {
+        let first = tcp::listen(requested.socket)
+            .with_context(|| format!("cannot listen on {}", requested.socket))?;
         // The system has chosen the port if that was 0.
         let address = first.local_addr().context("the port has no address")?;
         let mut second = None;
-        if let Some(ipv6) = (ListenAddress { socket: address, ..wanted }).second_socket() {
+        if let Some(ipv6) = (ListenAddress { socket: address, ..requested }).second_socket() {
             match tcp::listen(ipv6) {
                 Ok(socket) => second = Some(socket),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -177,7 +181,7 @@ impl Sockets {
     }
 }
 
-fn users_unknown(error: io::Error) -> Failure {
+fn cannot_identify_users(error: io::Error) -> Failure {
     let cause = if error.kind() == io::ErrorKind::Unsupported {
         "that takes Linux with its module tcp_diag".to_owned()
     } else {
@@ -188,8 +192,8 @@ fn users_unknown(error: io::Error) -> Failure {
     )
 }
 
-/// Standard output, which closes at the end of the server's bytes. After a failure it stays open until the process exits: ssh
-/// kills its proxy as soon as the output ends, before that could say why.
+/// Standard output, which closes at the end of the server's bytes. After a failure, `ManuallyDrop` keeps it open until the
+/// process exits: ssh kills its proxy as soon as the output ends, before p2pctl could print the error.
 struct Stdout(Option<ManuallyDrop<tokio::fs::File>>);
 
 impl Stdout {
@@ -212,18 +216,20 @@ impl AsyncWrite for Stdout {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.file()?.poll_flush(context).map_ok(|()| drop(self.0.take().map(ManuallyDrop::into_inner)))
+        ready!(self.file()?.poll_flush(context))?;
+        drop(self.0.take().map(ManuallyDrop::into_inner));
+        Poll::Ready(Ok(()))
     }
 }
 
-/// The `overdue` check of a call that never gives up on a write, however long that waits.
+/// The `overdue` check of a call whose writes have no timeout.
 fn never_overdue<B>(_body: &mut B, _context: &mut Context<'_>) -> Poll<HeaderMap> {
     Poll::Pending
 }
 
 /// Tells the node that the path of `request` already begins with `namespace`, so that it does not take `staging.db` for a service
 /// of the package `staging`. The header `NAMESPACE`, in contrast, asks the node to add that prefix.
-fn expecting_namespace<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Request<B> {
+fn with_expected_namespace<B>(mut request: Request<B>, namespace: Option<&Namespace>) -> Request<B> {
     let value = namespace.and_then(|namespace| HeaderValue::from_str(namespace.as_str()).ok());
     request.headers_mut().extend(value.map(|value| (EXPECTED_NAMESPACE, value)));
     request
@@ -253,7 +259,7 @@ async fn over_stdio(
     rustix::stdio::dup2_stdout(null).context("cannot use standard output")?;
     let reader = StreamReader::new(stream::poll_fn(move |context| input.poll_recv(context)).boxed());
     let writer = Stdout(Some(ManuallyDrop::new(stdout.into())));
-    let send = |request| node.channel().oneshot(expecting_namespace(request, namespace));
+    let send = |request| node.channel().oneshot(with_expected_namespace(request, namespace));
     match tcp::call(path, (reader, writer), send, never_overdue).await {
         Ok(()) => Ok(Exit::Success),
         Err(Broken::Call(status)) => Err(session.call_failure(&cause_of(status, node).await)),
@@ -261,7 +267,8 @@ async fn over_stdio(
     }
 }
 
-/// Why a call to `node` has ended with `status`. A revocation closes the connection without a reason, which the next call gets.
+/// Why a call to `node` has ended with `status`. A revocation closes the connection without a reason, so this makes another call,
+/// whose refusal gives the reason.
 async fn cause_of(status: Status, node: &Connection) -> CallError {
     let error = CallError::new(status, node.endpoint(), Duration::ZERO);
     if !matches!(error, CallError::Connection(_)) {
@@ -290,11 +297,11 @@ struct Port {
 }
 
 impl Port {
-    /// Accepts connections without end, and serves each in a task of its own. Refuses those of other Unix users, unless
+    /// Accepts connections forever, and serves each in a separate task. Refuses the connections of other Unix users, unless
     /// `allows_all_users`.
     async fn serve(self, sockets: Sockets, allows_all_users: bool, output: &Output) -> Result<!, Failure> {
-        let what = self.path.as_ref().map_or("all gRPC and HTTP services", MethodPath::service);
-        output.note(&format!("Listening on {} for {what}. Ctrl-C stops it.", sockets.address));
+        let served = self.path.as_ref().map_or("all gRPC and HTTP services", MethodPath::service);
+        output.note(&format!("Listening on {} for {served}. Ctrl-C stops it.", sockets.address));
         if allows_all_users {
             output.note("Every user of this machine may connect to it, with your rights.");
         }
@@ -303,8 +310,8 @@ impl Port {
         loop {
             let (stream, peer) = tokio::select! {
                 Some(ended) = connections.join_next() => {
-                    if let Ok(Err(why)) = ended {
-                        output.note(&printable(&format!("A connection has failed: {why}")));
+                    if let Ok(Err(reason)) = ended {
+                        output.note(&printable(&format!("A connection has failed: {reason}")));
                     }
                     continue;
                 }
@@ -327,7 +334,7 @@ impl Port {
     }
 
     /// Why the named service cannot be reached, if that is known already. `scope` is that of the caller's token.
-    async fn why_refused(&self, scope: Option<&Scope>) -> Option<String> {
+    async fn refusal_reason(&self, scope: Option<&Scope>) -> Option<String> {
         let path = self.path.as_ref()?;
         let service = path.service();
         if scope.is_some_and(|scope| !scope.reaches(service)) {
@@ -344,12 +351,12 @@ impl Port {
             Err(CallError::Status(status)) if status.code() == Code::Unauthenticated => {
                 Some(status.message().to_owned())
             }
-            // Most tokens may not ask.
+            // Most tokens may not call `explain`, so another error says nothing about the service.
             Ok(_) | Err(_) => None,
         }
     }
 
-    /// Whether `service` is listed as an HTTP service; `None` if that may show later.
+    /// Whether `service` is listed as an HTTP service; `None` if its protocol is not known yet.
     async fn speaks_http(&self, service: &str) -> Option<bool> {
         let methods = match self.node.list_methods().await {
             Ok(methods) => methods,
@@ -364,8 +371,9 @@ impl Port {
             Err(_) => return None,
         };
         // A TCP service is listed with the method `tcp::METHOD`, and an HTTP service with the method GET.
-        let has = |name| methods.iter().any(|method| method.path.split_once('/') == Some((service, name)));
-        if has(tcp::METHOD) { Some(false) } else { has("GET").then_some(true) }
+        let has_method =
+            |name| methods.iter().any(|method| method.path.split_once('/') == Some((service, name)));
+        if has_method(tcp::METHOD) { Some(false) } else { has_method("GET").then_some(true) }
     }
 
     /// Serves one connection: as a stream of bytes if the named service is not known to speak HTTP, and otherwise request by
@@ -376,7 +384,7 @@ impl Port {
         {
             self.is_http.set(is_http).ok();
         }
-        // A connection of its own, since a node limits the streams of each.
+        // A separate connection to the node, since a node limits the streams of each connection.
         let channel = self.node.channel().separate();
         let is_known_as_http = self.is_http.get() == Some(&true);
         let path = match &self.path {
@@ -384,7 +392,7 @@ impl Port {
             Some(_) | None => return self.serve_requests(stream, channel).await,
         };
         let socket = Socket::new(stream)?;
-        let send = |request| channel.oneshot(expecting_namespace(request, self.namespace.as_ref()));
+        let send = |request| channel.oneshot(with_expected_namespace(request, self.namespace.as_ref()));
         match tcp::forward(path, &socket, send, never_overdue).await {
             Err(Broken::Call(status)) if !tcp::is_end_by_a_program(status.code()) => {
                 // The client does not wait for the explanation.
@@ -395,7 +403,7 @@ impl Port {
         }
     }
 
-    /// Serves the HTTP requests of one connection, and then what it was upgraded to, such as a WebSocket.
+    /// Serves the HTTP requests of one connection, and then the protocol to which it was upgraded, such as a WebSocket.
     async fn serve_requests(self, stream: TcpStream, channel: Channel) -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
         let (adapter, stream) = Adapter::new(stream);
@@ -424,7 +432,7 @@ impl Port {
         }
         let name = service_in_host(head)?.to_ascii_lowercase();
         let name = self.namespace.as_ref().map(|namespace| format!("{namespace}.{name}")).unwrap_or(name);
-        // A path like `/package.Service/Method` counts as a call, unless the host is known to name an HTTP service.
+        // A path like `/package.Service/Method` is taken for a call, unless the host is known to name an HTTP service.
         let may_be_call =
             head.uri().path().parse().is_ok_and(|path: MethodPath| path.service().contains('.'));
         if may_be_call && self.speaks_http(&name).await != Some(true) {
@@ -450,7 +458,7 @@ impl Port {
             call.extensions_mut().insert(tcp::IsConnection);
             match initiator {
                 Initiator::Client => {
-                    channel.oneshot(expecting_namespace(call, self.namespace.as_ref())).await
+                    channel.oneshot(with_expected_namespace(call, self.namespace.as_ref())).await
                 }
                 Initiator::ForeignPage => {
                     Err(Status::permission_denied("web pages of other origins may not use this port"))
@@ -460,8 +468,8 @@ impl Port {
         Ok(adapter.forward(&service, NO_OTHER_HOSTS, request, send, never_overdue).await)
     }
 
-    /// Passes a gRPC, Connect or gRPC-Web call to the node over HTTP/2, and responds in the client's version of HTTP. Refuses
-    /// what may come from a web page.
+    /// Passes a gRPC, Connect or gRPC-Web call to the node over HTTP/2, and responds in the client's version of HTTP. Refuses a
+    /// request that may come from a web page.
     async fn forward_call(self, mut request: Request<Body>) -> Result<Response<Body>, !> {
         let refusal = |status, text: String| {
             let mut response = Response::new(Body::new(text));

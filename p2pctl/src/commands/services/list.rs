@@ -18,7 +18,8 @@ use p2p_types::{Protocol, unix};
 /// The `kind` of the list in structured output.
 pub(super) const KIND: &str = "ServiceList";
 
-const METHODS_SHOWN: usize = 3;
+/// How many methods of a service the table names.
+const NAMED_METHODS_MAX: usize = 3;
 
 /// Lists the services of the cluster, with states, providers and instances
 ///
@@ -82,13 +83,13 @@ impl Watched for Vec<ServiceInfo> {
 
 /// The service without the figures that differ at every poll.
 fn without_volatile(service: ServiceInfo) -> ServiceInfo {
-    let quiet =
+    let stable_provider =
         |provider| ServiceProvider { in_flight: 0, latency_ms: None, circuit_open_seconds: 0, ..provider };
-    let idle = |upstream| UpstreamInfo { in_flight: 0, lease_expires_at: None, ..upstream };
+    let stable_upstream = |upstream| UpstreamInfo { in_flight: 0, lease_expires_at: None, ..upstream };
     ServiceInfo {
-        providers: service.providers.into_iter().map(quiet).collect(),
-        upstream: service.upstream.map(idle),
-        upstreams: service.upstreams.into_iter().map(idle).collect(),
+        providers: service.providers.into_iter().map(stable_provider).collect(),
+        upstream: service.upstream.map(stable_upstream),
+        upstreams: service.upstreams.into_iter().map(stable_upstream).collect(),
         ..service
     }
 }
@@ -103,7 +104,7 @@ pub(crate) fn tone(state: ServiceState) -> Tone {
     }
 }
 
-/// A row for each process of the connected node, or one for a service that has none there.
+/// A row for each upstream of the connected node, and one row for each service that has no upstream there.
 pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
     let columns = columns(services, detail);
     let headings: Vec<_> = columns.iter().map(|column| column.heading()).collect();
@@ -203,16 +204,16 @@ impl Row<'_> {
                 with_instance(&self.service.name, instance).into()
             }
             Column::State => Cell::new(self.state().as_str(), tone(self.state())),
-            Column::Providers => self.of_service(providers),
-            Column::Upstream => self.of_upstream(|upstream| upstream.url.clone()),
-            Column::InFlight => self.of_upstream(|upstream| upstream.in_flight.to_string()),
-            Column::Limit => self.of_upstream(limit),
-            Column::Health => self.of_upstream(health_check),
-            Column::Circuit => self.of_service(circuits),
-            Column::Labels => self.of_service(labels),
-            Column::Methods => self.of_service(methods),
+            Column::Providers => self.service_cell(providers),
+            Column::Upstream => self.upstream_cell(|upstream| upstream.url.clone()),
+            Column::InFlight => self.upstream_cell(|upstream| upstream.in_flight.to_string()),
+            Column::Limit => self.upstream_cell(limit),
+            Column::Health => self.upstream_cell(health_check),
+            Column::Circuit => self.service_cell(circuits),
+            Column::Labels => self.service_cell(labels),
+            Column::Methods => self.service_cell(methods),
             Column::Problem => self.problems().join("; ").into(),
-            Column::Protocol => self.of_service(protocol),
+            Column::Protocol => self.service_cell(protocol),
             Column::Since => {
                 let since = self.upstream.and_then(|upstream| upstream.since.as_ref());
                 unix::relative(since, unix::unix_now()).into()
@@ -220,16 +221,16 @@ impl Row<'_> {
         }
     }
 
-    /// What all rows of a service share stands in the first.
-    fn of_service(&self, text: fn(&ServiceInfo) -> String) -> Cell {
+    /// A value that all rows of a service share appears only in its first row.
+    fn service_cell(&self, text: fn(&ServiceInfo) -> String) -> Cell {
         if self.is_first { text(self.service).into() } else { "".into() }
     }
 
-    fn of_upstream(&self, text: fn(&UpstreamInfo) -> String) -> Cell {
+    fn upstream_cell(&self, text: fn(&UpstreamInfo) -> String) -> Cell {
         self.upstream.map(text).unwrap_or_default().into()
     }
 
-    /// One of several processes shows its own state; any other row shows that of the service.
+    /// The state of the row's upstream if the service has several, and otherwise the state of the service.
     fn state(&self) -> ServiceState {
         match self.upstream {
             Some(upstream) if self.service.upstreams.len() > 1 => state_of(upstream),
@@ -259,42 +260,47 @@ fn protocol(service: &ServiceInfo) -> String {
     if service.protocol.is_empty() { Protocol::Grpc.as_str().to_owned() } else { service.protocol.clone() }
 }
 
-/// The state of one process, which counts as not serving while it is enabled but unhealthy.
+/// The state of one upstream. An enabled but unhealthy upstream is displayed as not serving.
 fn state_of(upstream: &UpstreamInfo) -> ServiceState {
     let failing = upstream.state() == ServiceState::Serving && !upstream.healthy;
     if failing { ServiceState::NotServing } else { upstream.state() }
 }
 
-/// The first methods of `service`, since some have a hundred; a single further one is named instead of counted. `rpc list` and
-/// `-o json` have all.
+/// The first methods of `service`, since some services have a hundred. "and 1 more" would save nothing, so a single further
+/// method is named too. `rpc list` and `-o json` list all methods.
 fn methods(service: &ServiceInfo) -> String {
-    match service.methods.split_at_checked(METHODS_SHOWN) {
-        Some((first, more @ [_, _, ..])) => format!("{} and {} more", first.join(","), more.len()),
-        Some(_) | None => service.methods.join(","),
+    if service.methods.len() <= NAMED_METHODS_MAX + 1 {
+        return service.methods.join(",");
     }
+    let (named, others) = service.methods.split_at(NAMED_METHODS_MAX);
+    format!("{} and {} more", named.join(","), others.len())
 }
 
 /// `NODE`, or `NODE/INSTANCE`.
-pub(crate) fn place(provider: &ServiceProvider) -> String {
+pub(crate) fn provider_name(provider: &ServiceProvider) -> String {
     match provider.instance.as_str() {
         "" => provider.node_id.clone(),
         instance => format!("{}/{instance}", provider.node_id),
     }
 }
 
-/// The node ids of the providers, with the state of those that are not serving.
+/// The names of the providers. A provider that is not serving has its state appended.
 fn providers(service: &ServiceInfo) -> String {
-    let shown = service.providers.iter().map(|provider| {
+    let entries = service.providers.iter().map(|provider| {
         let state = provider.state();
         let serving = state == ServiceState::Serving;
-        if serving { place(provider) } else { format!("{}({})", place(provider), state.as_str()) }
+        if serving {
+            provider_name(provider)
+        } else {
+            format!("{}({})", provider_name(provider), state.as_str())
+        }
     });
-    shown.collect::<Vec<_>>().join(",")
+    entries.collect::<Vec<_>>().join(",")
 }
 
-/// The answering node's circuits for the other providers.
+/// The connected node's circuits for the other providers.
 fn circuits(service: &ServiceInfo) -> String {
-    let shown = service.providers.iter().filter_map(|provider| {
+    let entries = service.providers.iter().filter_map(|provider| {
         let circuit = match provider.circuit() {
             CircuitState::Unspecified => return None,
             _ if !provider.condition.is_empty() => provider.condition.clone(),
@@ -304,25 +310,25 @@ fn circuits(service: &ServiceInfo) -> String {
             CircuitState::HalfOpen => "half-open".to_owned(),
         };
         let latency = provider.latency_ms.map(|latency| format!(" {latency:.1}ms")).unwrap_or_default();
-        Some(format!("{} {circuit} ({}{latency})", place(provider), provider.in_flight))
+        Some(format!("{} {circuit} ({}{latency})", provider_name(provider), provider.in_flight))
     });
-    shown.collect::<Vec<_>>().join(", ")
+    entries.collect::<Vec<_>>().join(", ")
 }
 
-/// Why each provider that is ejected is.
+/// A line for each ejected provider, with the reason.
 fn ejections(service: &ServiceInfo) -> impl Iterator<Item = String> {
     let ejected = service.providers.iter().filter(|provider| !provider.ejection.is_empty());
-    ejected.map(|provider| format!("{} is ejected: {}", place(provider), provider.ejection))
+    ejected.map(|provider| format!("{} is ejected: {}", provider_name(provider), provider.ejection))
 }
 
-/// The labels of each provider that has some.
+/// The labels of each provider that has labels.
 fn labels(service: &ServiceInfo) -> String {
     let labelled = service.providers.iter().filter(|provider| !provider.labels.is_empty());
-    let shown = labelled.map(|provider| {
+    let entries = labelled.map(|provider| {
         let labels = provider.labels.iter().map(|(name, value)| format!(" {name}={value}"));
-        format!("{}{}", place(provider), labels.collect::<String>())
+        format!("{}{}", provider_name(provider), labels.collect::<String>())
     });
-    shown.collect::<Vec<_>>().join(", ")
+    entries.collect::<Vec<_>>().join(", ")
 }
 
 /// The kind of an upstream's health check, or its URL.
@@ -346,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_goes_without_what_only_the_answering_node_knows() {
+    fn a_narrow_terminal_omits_the_columns_of_the_connected_node() {
         let provider = |node: &str| ServiceProvider {
             node_id: node.into(),
             state: ServiceState::Serving.into(),
@@ -373,7 +379,7 @@ shop.Orders  serving  worker-1,worker-2,worker-3  http://127.0.0.1:50051
     }
 
     #[test]
-    fn services_stand_with_their_providers_and_the_process_here() {
+    fn services_are_listed_with_their_providers_and_local_upstream() {
         let provider = |node: &str, state: ServiceState| ServiceProvider {
             node_id: node.into(),
             state: state.into(),
@@ -449,7 +455,7 @@ shop.Stock   not_serving  -                      http://127.0.0.1:50052  0
     }
 
     #[test]
-    fn what_the_processes_of_a_service_share_stands_in_its_first_row() {
+    fn shared_values_of_a_service_are_in_its_first_row() {
         let process = |instance: &str, healthy: bool| UpstreamInfo {
             instance: instance.into(),
             url: format!("unix:/{instance}"),

@@ -57,7 +57,7 @@ struct Target {
 }
 
 impl Target {
-    /// The upstreams of `service` that it names.
+    /// The upstreams of `service` that this target selects.
     fn upstreams<'a>(&self, service: &'a ServiceInfo) -> impl Iterator<Item = &'a UpstreamInfo> {
         let all = service.upstreams.iter();
         all.filter(|upstream| {
@@ -65,7 +65,7 @@ impl Target {
         })
     }
 
-    /// The first upstream that it names among the `services` that a node has listed.
+    /// The first upstream that this target selects among the `services` that a node has listed.
     fn find_in<'a>(&self, services: &'a [ServiceInfo]) -> Option<&'a UpstreamInfo> {
         let service = services.iter().find(|service| service.name == self.name.as_str())?;
         self.upstreams(service).next()
@@ -76,7 +76,10 @@ impl Target {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.name)?;
-        self.instance.iter().try_for_each(|instance| write!(f, "@{instance}"))
+        match &self.instance {
+            Some(instance) => write!(f, "@{instance}"),
+            None => Ok(()),
+        }
     }
 }
 

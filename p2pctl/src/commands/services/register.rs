@@ -37,10 +37,10 @@ use std::{
 /// The largest accepted file of descriptors or certificates, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-const FENCE: &str = "The health URL fences this server, as it should a database's primary: one failed check resets all its \
+const FENCE_ADVICE: &str = "The health URL fences this server, as it should a database's primary: one failed check resets all its \
     connections, and a 503 counts as a standby's. If the URL only says that the server is ready, register it with --no-fence.";
 
-const PG_HBA: &str = "The health check does not test pg_hba.conf. If that has no line for this address, add one such as \
+const PG_HBA_ADVICE: &str = "The health check does not test pg_hba.conf. If that has no line for this address, add one such as \
     `host all all samehost scram-sha-256`, or with hostssl if you require TLS.";
 
 /// Registers your server with the connected node, as an instance of a service
@@ -203,43 +203,43 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     } else {
         output.list(list::KIND, services, |detail| list::table(services, detail))?;
     }
-    for note in notes(args, &response) {
-        output.note(&note);
+    for notice in notices(args, &response) {
+        output.note(&notice);
     }
 
     // Only the hint needs the methods.
     let methods = session.response(connection.list_methods()).await.unwrap_or_default();
     let described = services.iter().find(|service| !service.methods.is_empty());
-    output.note(&hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
+    output.note(&usage_hint(described.unwrap_or(&service), args.instance.as_str(), &methods));
     output.note(&format!("Next, as an admin: {}", next_command(args)));
     Ok(Exit::Success)
 }
 
-/// What the registration has replaced, and what to beware of.
-fn notes(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String> {
-    let mut notes = Vec::new();
+/// The lines that say what the registration has replaced, and its warnings and advice.
+fn notices(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String> {
+    let mut notices = Vec::new();
     for UpstreamInfo { name, instance, url, .. } in &response.replaced {
-        notes.push(format!("Replaced {} at {url}.", with_instance(name, instance)));
+        notices.push(format!("Replaced {} at {url}.", with_instance(name, instance)));
     }
     for warning in &response.warnings {
-        notes.push(format!("warning: {warning}"));
+        notices.push(format!("warning: {warning}"));
     }
     for (key, value) in &response.dropped_settings {
-        notes.push(dropped::warning(key, value));
+        notices.push(dropped::warning(key, value));
     }
     if let Some(source) = source_address(args, response) {
         let trust = if source.is_loopback() { ", and may trust them as local" } else { "" };
-        notes.push(format!("The server sees all clients as {source}{trust}."));
+        notices.push(format!("The server sees all clients as {source}{trust}."));
         if args.upstream.database == Some(Database::Postgres) && !source.is_loopback() {
-            notes.push(PG_HBA.to_owned());
+            notices.push(PG_HBA_ADVICE.to_owned());
         }
     }
-    notes.extend(suggested_scheme(args));
+    notices.extend(suggested_scheme(args));
     let is_fenced = args.health_url.is_some() && !args.no_fence;
     if args.upstream.tcp && is_fenced && !args.standby {
-        notes.push(FENCE.to_owned());
+        notices.push(FENCE_ADVICE.to_owned());
     }
-    notes
+    notices
 }
 
 /// The advice for a `tcp://` upstream at the usual port of a database, if nothing else checks that server.
@@ -267,9 +267,9 @@ fn source_address(args: &RegisterArgs, response: &RegisterServiceResponse) -> Op
     registered.source_address.parse().ok()
 }
 
-/// Asks before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients off a
-/// standby, and pools keep their connections. Returns whether the user has agreed; without that, the node keeps a URL that this
-/// function cannot see.
+/// Asks the user before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients
+/// off a standby, and pools keep their connections. Returns whether the user has agreed. If this function cannot see the URL, it
+/// returns false, and the node then keeps the URL.
 async fn confirm_dropped_health_url(
     args: &RegisterArgs,
     connection: &Connection,
@@ -289,18 +289,19 @@ async fn confirm_dropped_health_url(
         .iter()
         .flat_map(|service| &service.upstreams)
         .filter(|upstream| !upstream.configured && upstream.instance == args.instance.as_str());
-    let Some(earlier) =
-        registered.find(|upstream| is_replaced(upstream) && upstream.health.parse::<HealthCheck>().is_err())
-    else {
+    // `health` is either the kind of a check or a URL.
+    let has_health_url = |upstream: &UpstreamInfo| upstream.health.parse::<HealthCheck>().is_err();
+    let Some(earlier) = registered.find(|upstream| is_replaced(upstream) && has_health_url(upstream)) else {
         return Ok(false);
     };
     let name = with_instance(&earlier.name, &earlier.instance);
     let url = &earlier.health;
+    let skips_prompt = false;
     confirm(
         &format!(
             "{name} has the health URL {url}. Without --health-url, it gets calls even as a standby. Drop the URL?"
         ),
-        false,
+        skips_prompt,
     )?;
     Ok(true)
 }
@@ -315,7 +316,7 @@ fn next_command(args: &RegisterArgs) -> String {
 }
 
 /// The entry of `services:` that the flags describe.
-fn entry(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
+fn upstream_config(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
     let upstream = match &args.upstream.address {
         UpstreamAddress::Unix(path) => UpstreamAddress::Unix(absolute(path)?),
         tcp @ UpstreamAddress::Tcp(_) => tcp.clone(),
@@ -355,17 +356,17 @@ fn entry(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
 
 /// The request for the flags, with the contents of the files that they name.
 fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
-    let entry = entry(args)?;
-    entry.validate(entry.named_files()).map_err(invalid_flags)?;
+    let config = upstream_config(args)?;
+    config.validate(config.named_files()).map_err(invalid_flags)?;
     let descriptors = match &args.proto[..] {
-        [] => args.descriptors.as_deref().map(read).transpose()?.unwrap_or_default(),
+        [] => args.descriptors.as_deref().map(read_file).transpose()?.unwrap_or_default(),
         files => compile(files, &args.import_paths).map_err(|error| Failure::usage(error.to_string()))?,
     };
-    let ca_pem = args.tls_ca.as_deref().map(read).transpose()?.unwrap_or_default();
+    let ca_pem = args.tls_ca.as_deref().map(read_file).transpose()?.unwrap_or_default();
     // A lease of 0 is permanent, so a fraction of a second is rounded up.
     let lease_seconds = if args.lease.is_zero() { 0 } else { args.lease.as_secs().max(1) };
 
-    let settings = EncodedSettings::of(&entry);
+    let settings = EncodedSettings::of(&config);
     let certificate = settings.client_certificate.unwrap_or_default();
     let service = RegisterServiceRequest {
         name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
@@ -398,7 +399,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
     })
 }
 
-/// Adds the flag that is missing to an error, which names the keys of `services:`.
+/// The usage error for `error`. Its text names the keys of `services:`, so a hint names the missing flag.
 fn invalid_flags(error: InvalidService) -> Failure {
     let failure = Failure::usage(error.to_string());
     match error {
@@ -408,7 +409,7 @@ fn invalid_flags(error: InvalidService) -> Failure {
     }
 }
 
-/// The node has another working directory.
+/// Makes `path` absolute, because the node has another working directory.
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     Ok(std::path::absolute(path).context("no working directory")?)
 }
@@ -417,7 +418,8 @@ fn path_text(path: &Path) -> Result<String, Failure> {
     path.to_str().map(str::to_owned).ok_or_else(|| Failure::usage(format!("{} is not UTF-8", path.display())))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+/// Reads a file that must be neither empty nor larger than [`MAX_FILE_BYTES`].
+fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
@@ -430,23 +432,31 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     }
 }
 
-fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String {
-    // Other nodes and instances may serve it all the same.
-    if let Some(here) = service.upstreams.iter().find(|upstream| upstream.instance == instance) {
-        if matches!(here.state(), ServiceState::Draining | ServiceState::Disabled) {
-            let name =
-                if here.name.ends_with('*') { format!("'{}'", here.name) } else { service.name.clone() };
-            let state = here.state().as_str();
+/// Says why the registered `instance` gets no calls yet, or else how to call the service.
+fn usage_hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String {
+    // The instance's own state decides, since other nodes and instances may serve the service.
+    if let Some(registered) = service.upstreams.iter().find(|upstream| upstream.instance == instance) {
+        if matches!(registered.state(), ServiceState::Draining | ServiceState::Disabled) {
+            let name = if registered.name.ends_with('*') {
+                format!("'{}'", registered.name)
+            } else {
+                service.name.clone()
+            };
+            let state = registered.state().as_str();
             let flag = if instance.is_empty() { "" } else { " --instance " };
             return format!(
                 "It is still {state} on this node. Enable it: p2pctl services enable {name}{flag}{instance}"
             );
         }
-        if !here.problem.is_empty() {
-            let advice = if here.advice.is_empty() { String::new() } else { format!(" ({})", here.advice) };
+        if !registered.problem.is_empty() {
+            let advice = if registered.advice.is_empty() {
+                String::new()
+            } else {
+                format!(" ({})", registered.advice)
+            };
             return format!(
                 "Registered, but not serving until its health check passes: {}{advice}",
-                here.problem
+                registered.problem
             );
         }
     }
@@ -456,16 +466,15 @@ fn hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> String
     if service.upstreams.iter().any(|upstream| upstream.url.starts_with("tcp:")) {
         return format!("Reach it without a node: p2pctl services connect {} --listen ADDRESS", service.name);
     }
-    // Streaming methods take more than one command line to try out.
-    let mut own = methods
+    let mut own_methods = methods
         .iter()
         .filter(|method| method.path.split('/').next() == Some(service.name.as_str()))
         .peekable();
-    if own.peek().is_none() {
+    if own_methods.peek().is_none() {
         return "Its clients call it through a listener, or at any node's TLS port.".to_owned();
     }
-    // People run what is suggested, so it must change nothing.
-    match own.find(|method| {
+    // People run the suggested command, so it must change nothing. A streaming method takes more than one command line to try.
+    match own_methods.find(|method| {
         method.streaming() == StreamingKind::Unary && method.idempotency() == Idempotency::NoSideEffects
     }) {
         Some(method) => format!("Call it from any node: p2pctl rpc call {}", method.path),
@@ -483,12 +492,12 @@ mod tests {
         let state = ServiceState::Serving.into();
         let service =
             ServiceInfo { name: "a.Chat".into(), state, upstreams: vec![upstream], ..ServiceInfo::default() };
-        let told = "It is still disabled on this node. Enable it: p2pctl services enable a.Chat";
-        assert_eq!(hint(&service, "", &[]), told);
+        let expected = "It is still disabled on this node. Enable it: p2pctl services enable a.Chat";
+        assert_eq!(usage_hint(&service, "", &[]), expected);
     }
 
     #[test]
-    fn the_method_to_try_takes_one_request_and_gives_one_answer() {
+    fn the_suggested_method_is_unary_and_has_no_side_effects() {
         let service = ServiceInfo {
             name: "a.Chat".into(),
             state: ServiceState::Serving.into(),
@@ -503,13 +512,13 @@ mod tests {
         let others = method("a.ChatRoom/Get", StreamingKind::Unary);
         let streams = [others, talk];
         assert_eq!(
-            hint(&service, "", &streams),
+            usage_hint(&service, "", &streams),
             "See how to call it from any node: p2pctl rpc describe a.Chat"
         );
         let (clear, mut who) =
             (method("a.Chat/Clear", StreamingKind::Unary), method("a.Chat/Who", StreamingKind::Unary));
         who.set_idempotency(Idempotency::NoSideEffects);
         let all = [streams.as_slice(), &[clear, who]].concat();
-        assert_eq!(hint(&service, "", &all), "Call it from any node: p2pctl rpc call a.Chat/Who");
+        assert_eq!(usage_hint(&service, "", &all), "Call it from any node: p2pctl rpc call a.Chat/Who");
     }
 }

@@ -36,11 +36,11 @@ pub(crate) struct StatsArgs {
     name: Option<ServiceName>,
     /// Split each service into one row for each method, instance or caller
     #[arg(long, value_name = "WHAT")]
-    by: Option<By>,
+    by: Option<Grouping>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum By {
+enum Grouping {
     Method,
     Instance,
     Caller,
@@ -62,9 +62,9 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
         session.response(connection.stats(args.name.as_ref().map_or("", ServiceName::as_str))).await?;
     let (by, title) = match args.by {
         None => ("service", None),
-        Some(By::Method) => ("method", Some("METHOD")),
-        Some(By::Instance) => ("instance", Some("INSTANCE")),
-        Some(By::Caller) => ("caller", Some("CALLER")),
+        Some(Grouping::Method) => ("method", Some("METHOD")),
+        Some(Grouping::Instance) => ("instance", Some("INSTANCE")),
+        Some(Grouping::Caller) => ("caller", Some("CALLER")),
     };
     let items = stats.rows.into_iter().filter(|row| row.by == by).collect();
     let report = Report { items, missing: stats.missing };
@@ -72,8 +72,8 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
     if report.items.is_empty() {
         output.note("No such calls within the last minute; `p2pctl services list` shows the services.");
     }
-    for (node, why) in report.missing.iter().take(NAMED_MAX) {
-        output.note(&printable(&format!("The calls that entered at {node} are missing: {why}")));
+    for (node, reason) in report.missing.iter().take(NAMED_MAX) {
+        output.note(&printable(&format!("The calls that entered at {node} are missing: {reason}")));
     }
     if report.missing.len() > NAMED_MAX {
         output.note(&format!(
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
     Ok(Exit::Success)
 }
 
-/// Says that a verdict lacks the statistics of `missing` members.
+/// Describes what a verdict on the cluster lacks if `missing` members have sent no statistics.
 pub(crate) fn gap(missing: usize) -> Option<String> {
     (missing > 0).then(|| {
         format!("the calls and findings of {missing} of the members; `p2pctl services stats` says why")
@@ -96,7 +96,7 @@ pub(crate) fn is_degraded(status: &p2p_proto::v1::ClusterStatus, stats: Option<&
     !status.problems.is_empty() || stats.is_some_and(Stats::degraded)
 }
 
-/// The verdict on the cluster as it is printed. Without statistics, it vouches only for the members.
+/// The verdict on the cluster as it is printed. Without statistics, the verdict covers only the members.
 pub(crate) fn verdict(is_degraded: bool, has_stats: bool) -> (&'static str, Tone) {
     if is_degraded {
         ("degraded", Tone::Warn)
@@ -112,7 +112,7 @@ pub(crate) fn error_share(row: &StatsRow) -> f64 {
     row.errors.values().fold(0.0, |sum, count| sum + *count as f64) / row.calls.max(1) as f64
 }
 
-/// A share, in which rare errors do not vanish.
+/// `share` as a percentage. A share below 1% is not rounded to 0%, so that rare errors stay visible.
 pub(crate) fn percent(share: f64) -> String {
     if share > 0.0 && share < 0.01 { "<1%".to_owned() } else { units::percent(Some(share)) }
 }
@@ -121,10 +121,10 @@ pub(crate) fn percent(share: f64) -> String {
 fn statuses(row: &StatsRow) -> String {
     let mut errors = Vec::from_iter(&row.errors);
     errors.sort_by_key(|(_, count)| Reverse(**count));
-    let shown = errors
+    let shares = errors
         .iter()
         .map(|(status, count)| format!("{status} {}", percent(**count as f64 / row.calls.max(1) as f64)));
-    shown.take(3).collect::<Vec<_>>().join(", ")
+    shares.take(3).collect::<Vec<_>>().join(", ")
 }
 
 /// The state of an instance, with its duration unless it serves.
@@ -135,11 +135,11 @@ fn state(row: &StatsRow) -> String {
     }
 }
 
-/// The table of `rows`. `part` is the title of the column that `--by` adds.
-fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
+/// The table of `rows`. `group_title` is the title of the column that `--by` adds.
+fn table(rows: &[StatsRow], group_title: Option<&'static str>) -> Table {
     let has_tcp = rows.iter().any(|row| row.tcp);
     let mut titles = vec!["SERVICE"];
-    titles.extend(part);
+    titles.extend(group_title);
     titles.extend(["CALLS/S", "ERRORS", "P50", "P99", "IN-FLIGHT"]);
     if has_tcp {
         titles.push("BYTES");
@@ -152,7 +152,7 @@ fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
     let mut table = Table::new(&titles).yielding(&["P50"]);
     for row in rows {
         let mut cells: Vec<Cell> = vec![row.service.as_str().into()];
-        if part.is_some() {
+        if group_title.is_some() {
             cells.push(row.name.as_str().into());
         }
         cells.extend([
@@ -162,10 +162,10 @@ fn table(rows: &[StatsRow], part: Option<&'static str>) -> Table {
             units::seconds(row.p99_seconds).into(),
             row.in_flight.to_string().into(),
         ]);
-        let [from, to] =
+        let [received, sent] =
             [row.request_bytes, row.response_bytes].map(|bytes| units::bytes(Some(bytes as f64)));
         if has_tcp {
-            let bytes = if row.tcp { format!("{from} in, {to} out") } else { String::new() };
+            let bytes = if row.tcp { format!("{received} in, {sent} out") } else { String::new() };
             cells.push(bytes.into());
         }
         cells.extend([Cell::new(row.problem.as_str(), Tone::Bad), statuses(row).into()]);

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The samples kept per node; rates are computed between the first and the last of them.
-const SAMPLES: usize = 6;
-/// The call rates kept for the curve.
-const CURVE: usize = 40;
+/// The most samples retained per node. Rates are computed between the first and the last of them.
+const SAMPLES_MAX: usize = 6;
+/// The most call rates retained for the curve.
+const CURVE_POINTS_MAX: usize = 40;
 
 #[derive(Clone, Debug)]
 struct Sample {
@@ -25,7 +25,7 @@ pub(super) struct History {
     curve: VecDeque<f64>,
 }
 
-/// The rates over the samples kept. `None` before the second sample, and for what the node's release does not report.
+/// The rates over the retained samples. A rate is `None` before the second sample, and if the node's release does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Rates {
     /// Completed calls per second.
@@ -41,7 +41,7 @@ pub(super) struct Rates {
     /// The CPU usage of the process, as a share of one core.
     pub(super) cpu: Option<f64>,
     /// The period that the rates cover.
-    pub(super) over: Option<Duration>,
+    pub(super) period: Option<Duration>,
 }
 
 impl Rates {
@@ -52,7 +52,7 @@ impl Rates {
 }
 
 impl History {
-    /// Adds a sample. If the node has restarted, the earlier ones are dropped.
+    /// Adds a sample. If the node has restarted, the earlier samples are dropped.
     pub(super) fn push(&mut self, at: Instant, metrics: GetMetricsResponse) {
         if self.latest().is_some_and(|latest| metrics.uptime_seconds < latest.uptime_seconds) {
             *self = Self::default();
@@ -62,10 +62,10 @@ impl History {
             self.curve.push_back(calls);
         }
         self.samples.push_back(sample);
-        if self.samples.len() > SAMPLES {
+        if self.samples.len() > SAMPLES_MAX {
             self.samples.pop_front();
         }
-        if self.curve.len() > CURVE {
+        if self.curve.len() > CURVE_POINTS_MAX {
             self.curve.pop_front();
         }
         if let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) {
@@ -89,32 +89,34 @@ impl History {
 }
 
 fn rates(first: &Sample, last: &Sample) -> Rates {
-    let over = last.at.saturating_duration_since(first.at);
-    if over.is_zero() {
+    let period = last.at.saturating_duration_since(first.at);
+    if period.is_zero() {
         return Rates::default();
     }
-    let seconds = over.as_secs_f64();
+    let seconds = period.as_secs_f64();
     let cpu = (last.metrics.process_cpu_seconds - first.metrics.process_cpu_seconds).max(0.0) / seconds;
-    let known = Rates { cpu: Some(cpu), over: Some(over), ..Rates::default() };
-    let (Some(before), Some(now)) = (&first.metrics.traffic, &last.metrics.traffic) else { return known };
-    // The counters of a sample are not read at the same moment: one may be a call behind another.
-    let rate = |before: u64, now: u64| Some(now.saturating_sub(before) as f64 / seconds);
-    let durations = between(&before.unary_durations, &now.unary_durations);
+    let without_traffic = Rates { cpu: Some(cpu), period: Some(period), ..Rates::default() };
+    let (Some(before), Some(after)) = (&first.metrics.traffic, &last.metrics.traffic) else {
+        return without_traffic;
+    };
+    // The counters of a sample are not read at the same moment, so one counter may be a call behind another.
+    let rate = |before: u64, after: u64| Some(after.saturating_sub(before) as f64 / seconds);
+    let durations = durations_between(&before.unary_durations, &after.unary_durations);
     Rates {
-        calls: rate(before.calls, now.calls),
-        errors: rate(before.calls_failed, now.calls_failed),
+        calls: rate(before.calls, after.calls),
+        errors: rate(before.calls_failed, after.calls_failed),
         p50: quantile(&durations, 0.5),
         p99: quantile(&durations, 0.99),
-        sent: rate(before.gossip_sent_bytes, now.gossip_sent_bytes),
-        received: rate(before.gossip_received_bytes, now.gossip_received_bytes),
-        ..known
+        sent: rate(before.gossip_sent_bytes, after.gossip_sent_bytes),
+        received: rate(before.gossip_received_bytes, after.gossip_received_bytes),
+        ..without_traffic
     }
 }
 
 /// The calls that ended between two samples, counted by duration: the key is the upper bound of the bucket, in microseconds.
-fn between(before: &[DurationCount], now: &[DurationCount]) -> BTreeMap<u64, u64> {
+fn durations_between(before: &[DurationCount], after: &[DurationCount]) -> BTreeMap<u64, u64> {
     let mut calls: BTreeMap<u64, u64> =
-        now.iter().map(|count| (count.below_microseconds, count.calls)).collect();
+        after.iter().map(|count| (count.below_microseconds, count.calls)).collect();
     for count in before {
         if let Some(calls) = calls.get_mut(&count.below_microseconds) {
             *calls = calls.saturating_sub(count.calls);
@@ -127,10 +129,10 @@ fn between(before: &[DurationCount], now: &[DurationCount]) -> BTreeMap<u64, u64
 fn quantile(durations: &BTreeMap<u64, u64>, share: f64) -> Option<Duration> {
     let calls: u64 = durations.values().sum();
     let rank = (calls as f64 * share).ceil() as u64;
-    let mut seen = 0;
+    let mut cumulative = 0;
     for (below, count) in durations {
-        seen += *count;
-        if seen > 0 && seen >= rank {
+        cumulative += *count;
+        if cumulative > 0 && cumulative >= rank {
             return Some(Duration::from_micros(*below));
         }
     }
@@ -166,12 +168,12 @@ mod tests {
     }
 
     #[test]
-    fn one_answer_gives_no_rate() {
+    fn one_sample_gives_no_rate() {
         assert_eq!(history(&[(0, response(1, 50, &[(20, 50)]))]).rates(), Rates::default());
     }
 
     #[test]
-    fn rates_are_those_between_the_first_and_the_last_answer_kept() {
+    fn rates_span_the_first_and_the_last_retained_sample() {
         let first = response(10, 100, &[(20, 100)]);
         let rates = history(&[
             (0, first.clone()),
@@ -180,22 +182,22 @@ mod tests {
         ])
         .rates();
         assert_eq!((rates.calls, rates.errors, rates.sent), (Some(100.0), Some(10.0), Some(100.0)));
-        assert_eq!(rates.over, Some(Duration::from_secs(2)));
+        assert_eq!(rates.period, Some(Duration::from_secs(2)));
         // 190, 8 and 2 of 200 calls.
         assert_eq!(rates.p50, Some(Duration::from_micros(20)));
         assert_eq!(rates.p99, Some(Duration::from_micros(40)));
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_old_answers_do_not_count() {
+    fn the_history_is_bounded_and_ignores_old_samples() {
         let responses: Vec<_> = (0..200).map(|n| (n, response(n, n.min(100), &[]))).collect();
         let history = history(&responses);
-        assert_eq!((history.samples.len(), history.curve.len()), (SAMPLES, CURVE));
+        assert_eq!((history.samples.len(), history.curve.len()), (SAMPLES_MAX, CURVE_POINTS_MAX));
         assert_eq!(history.rates().calls, Some(0.0));
     }
 
     #[test]
-    fn a_restart_begins_anew() {
+    fn a_restart_clears_the_history() {
         let mut responses =
             vec![(0, response(100, 1_000, &[])), (2, response(102, 2_000, &[])), (4, response(1, 3, &[]))];
         assert_eq!(history(&responses).rates().calls, None);
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_tells_nothing_of_calls_has_no_rates_of_them() {
+    fn a_release_without_call_counters_has_no_call_rates() {
         let silent = GetMetricsResponse { process_cpu_seconds: 1.0, ..GetMetricsResponse::default() };
         let later = GetMetricsResponse { process_cpu_seconds: 2.0, ..GetMetricsResponse::default() };
         let rates = history(&[(0, silent), (4, later)]).rates();

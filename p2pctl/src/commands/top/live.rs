@@ -1,9 +1,9 @@
 //! The live screen: takes updates, keys and signals, and draws frames.
 
 use super::{
-    draw::{self, Setting},
+    draw::{self, FrameContext},
     model::{Model, Update},
-    source::Source,
+    poller::Poller,
     terminal::Terminal,
     view::{Flow, View},
 };
@@ -18,36 +18,38 @@ use tokio::{
 };
 
 /// The capacity of the queue of updates.
-const UPDATES: usize = 256;
-/// The shortest time between redraws for updates; keys cause one at once.
-const FRAME: Duration = Duration::from_millis(250);
+const UPDATE_QUEUE_CAPACITY: usize = 256;
+/// The shortest time between redraws for updates. A key causes a redraw at once.
+const FRAME_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the cluster until the user quits.
 pub(super) async fn run(
-    source: &Source,
-    first: Vec<Update>,
-    every: Duration,
+    poller: &Poller,
+    initial_updates: Vec<Update>,
+    poll_interval: Duration,
     mut view: View,
-    mut setting: Setting,
+    mut context: FrameContext,
 ) -> Outcome {
-    let (sender, mut updates) = mpsc::channel(UPDATES);
+    let (sender, mut updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     let mut terminated = listen_for(SignalKind::terminate())?;
     let mut hung_up = listen_for(SignalKind::hangup())?;
     let mut interrupted = listen_for(SignalKind::interrupt())?;
     let mut model = Model::default();
-    first.into_iter().for_each(|update| model.update(update));
+    for update in initial_updates {
+        model.update(update);
+    }
     let mut terminal = Terminal::enter()?;
     let mut keys = EventStream::new();
-    let mut frames = tokio::time::interval(FRAME);
-    let mut asking = std::pin::pin!(source.follow(every, &sender));
-    let mut outdated = true;
+    let mut frames = tokio::time::interval(FRAME_INTERVAL);
+    let mut polling = std::pin::pin!(poller.follow(poll_interval, &sender));
+    let mut is_outdated = true;
     loop {
         // An arm that does not `continue` or return leads to a redraw.
         tokio::select! {
-            () = &mut asking => return Ok(Exit::Success),
+            () = &mut polling => return Ok(Exit::Success),
             Some(update) = updates.recv() => {
                 model.update(update);
-                outdated = true;
+                is_outdated = true;
                 continue;
             }
             event = keys.next() => match event {
@@ -63,17 +65,18 @@ pub(super) async fn run(
             },
             _ = frames.tick() => {
                 let now = unix_now();
-                // The ages on the screen change every second.
-                if !std::mem::take(&mut outdated) && now == setting.now {
+                let was_outdated = std::mem::take(&mut is_outdated);
+                // Even without an update, the ages on the screen change every second.
+                if !was_outdated && now == context.now {
                     continue;
                 }
-                setting.now = now;
+                context.now = now;
             }
             _ = terminated.recv() => return Ok(Exit::Success),
             _ = hung_up.recv() => return Ok(Exit::Success),
             _ = interrupted.recv() => return Ok(Exit::Success),
         }
-        terminal.draw(|buffer, area| draw::draw(buffer, area, &model, &mut view, &setting))?;
+        terminal.draw(|buffer, area| draw::draw(buffer, area, &model, &mut view, &context))?;
     }
 }
 

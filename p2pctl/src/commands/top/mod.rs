@@ -2,7 +2,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`source`] | polls the cluster and sends updates |
+//! | [`poller`] | polls the cluster and sends updates |
 //! | [`model`] | the known state of the cluster, from updates |
 //! | [`history`] | the latest samples of a node, and the rates derived from them |
 //! | [`rows`] | filters and sorts the rows |
@@ -11,15 +11,15 @@
 //! | [`terminal`] | takes over and restores the terminal |
 //! | [`live`] `once` | the main loop of the live screen, and the single snapshot |
 //!
-//! Only `source`, `live` and `terminal` do I/O.
+//! Only `poller`, `live` and `terminal` do I/O.
 
 mod draw;
 mod history;
 mod live;
 mod model;
 mod once;
+mod poller;
 mod rows;
-mod source;
 mod terminal;
 mod view;
 
@@ -29,10 +29,10 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use draw::{Paint, Setting};
+use draw::{FrameContext, Palette};
 use p2p_types::unix::unix_now;
+use poller::Poller;
 use rows::SortBy;
-use source::Source;
 use std::{
     io::{IsTerminal as _, stdout},
     time::Duration,
@@ -40,11 +40,11 @@ use std::{
 use view::View;
 
 /// The width of a snapshot without a terminal and without COLUMNS.
-const WIDTH: u16 = 120;
+const DEFAULT_WIDTH: u16 = 120;
 
 /// Bounds of the polling interval. Rate limits allow 100 generic calls per minute by default.
-const INTERVAL_LEAST: Duration = Duration::from_secs(1);
-const INTERVAL_MOST: Duration = Duration::from_secs(60);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Shows a live view of the cluster's services, nodes and events
 ///
@@ -93,13 +93,13 @@ pub(crate) struct TopArgs {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     filter: String,
     /// Time between updates, from 1s to 1m
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = interval, conflicts_with = "once")]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_interval, conflicts_with = "once")]
     interval: Duration,
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = p2p_config::parse_duration(text).map_err(|error| error.to_string())?;
-    if !(INTERVAL_LEAST..=INTERVAL_MOST).contains(&interval) {
+    if !(INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
         return Err("expected a duration from 1s to 1m".to_owned());
     }
     Ok(interval)
@@ -108,24 +108,24 @@ fn interval(text: &str) -> Result<Duration, String> {
 /// Runs the verb.
 pub(crate) async fn run(args: &TopArgs, session: &Session<'_>, output: &Output) -> Outcome {
     if !args.once {
-        needs_terminal(output)?;
+        require_terminal(output)?;
     }
     let view = View::new(args.sort, &args.filter);
-    let mut setting = Setting {
-        paint: Paint { color: output.color() },
+    let mut context = FrameContext {
+        palette: Palette { color: output.color() },
         now: unix_now(),
         interval_text: String::new(),
         is_live: !args.once,
     };
-    let (source, first) = Source::open(session).await?;
+    let (poller, initial_updates) = Poller::open(session).await?;
     if args.once {
-        return once::run(&source, first, view, &setting, width(), (session, output)).await;
+        return once::run(&poller, initial_updates, view, &context, width(), session, output).await;
     }
-    setting.interval_text = format!("every {:?}", args.interval);
-    live::run(&source, first, args.interval, view, setting).await
+    context.interval_text = format!("every {:?}", args.interval);
+    live::run(&poller, initial_updates, args.interval, view, context).await
 }
 
-fn needs_terminal(output: &Output) -> Result<(), Failure> {
+fn require_terminal(output: &Output) -> Result<(), Failure> {
     if output.format().is_structured() {
         return Err(Failure::usage("-o json and -o yaml require --once"));
     }
@@ -140,8 +140,8 @@ fn needs_terminal(output: &Output) -> Result<(), Failure> {
 
 /// The width of a snapshot, in columns.
 fn width() -> u16 {
-    let said = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    said.or_else(terminal_width).unwrap_or(WIDTH).max(draw::SMALLEST.width)
+    let from_environment = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
+    from_environment.or_else(terminal_width).unwrap_or(DEFAULT_WIDTH).max(draw::MIN_AREA.width)
 }
 
 fn terminal_width() -> Option<u16> {
@@ -158,9 +158,9 @@ mod tests {
 
     #[test]
     fn the_interval_is_bounded() {
-        assert_eq!(interval("1m"), Ok(Duration::from_secs(60)));
+        assert_eq!(parse_interval("1m"), Ok(Duration::from_secs(60)));
         for bad in ["0s", "500ms", "61s", "fast"] {
-            assert!(interval(bad).is_err(), "{bad}");
+            assert!(parse_interval(bad).is_err(), "{bad}");
         }
     }
 }

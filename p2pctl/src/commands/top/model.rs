@@ -7,12 +7,12 @@ use p2p_proto::v1::{
     ServiceState, Stats, StatsRow,
 };
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     time::Instant,
 };
 
-/// The most events kept.
-const EVENTS: usize = 500;
+/// The most events retained.
+const EVENTS_MAX: usize = 500;
 
 /// A change to the model.
 #[derive(Debug)]
@@ -27,19 +27,19 @@ pub(super) enum Update {
     Stats(Stats),
     /// The metrics of a node, or why it did not return them.
     Node { node: String, at: Instant, response: Result<Box<GetMetricsResponse>, String> },
-    /// The stream of events starts over, with those that the node has kept.
-    EventsAnew,
+    /// The stream of events starts over, with the events that the node has retained.
+    EventsRestarted,
     /// An event about a member.
     Event(Evidence),
     /// The number of events missed.
     Missed(u64),
-    /// Why a query fails; `None` once it works again.
-    Trouble(Question, Option<String>),
+    /// Why a query fails; `None` once the query works again.
+    QueryError(Query, Option<String>),
 }
 
 /// The recurring queries, most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Question {
+pub(super) enum Query {
     /// The status, members and services of the cluster.
     Cluster,
     /// The statistics of calls.
@@ -54,21 +54,30 @@ pub(super) enum Question {
 #[derive(Debug, Default)]
 pub(super) struct SelfReport {
     pub(super) history: History,
-    /// Why its latest response is missing.
-    pub(super) silent: Option<String>,
+    /// Why the node's latest response is missing.
+    pub(super) error: Option<String>,
 }
 
 /// An event, with the number that identifies its row.
 #[derive(Debug)]
-pub(super) struct Happened {
+pub(super) struct EventRow {
     pub(super) number: u64,
-    pub(super) what: Occurrence,
+    pub(super) kind: EventKind,
 }
 
 #[derive(Debug)]
-pub(super) enum Occurrence {
+pub(super) enum EventKind {
     Evidence(Evidence),
     Missed(u64),
+}
+
+/// Rates per second, summed over the cluster. A rate is `None` while it is unknown.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct ClusterTotals {
+    pub(super) calls: Option<f64>,
+    pub(super) errors: Option<f64>,
+    /// Bytes of gossip sent.
+    pub(super) gossip_sent: Option<f64>,
 }
 
 /// Everything known about the cluster.
@@ -77,20 +86,20 @@ pub(super) struct Model {
     pub(super) status: ClusterStatus,
     pub(super) nodes: Vec<NodeInfo>,
     pub(super) services: Vec<ServiceInfo>,
-    /// `None` until a node has returned them.
+    /// `None` until a node has returned the statistics.
     pub(super) stats: Option<Stats>,
     /// What each node has reported, by node id.
-    told: HashMap<String, SelfReport>,
+    self_reports: HashMap<String, SelfReport>,
     /// Newest first.
-    events: VecDeque<Happened>,
+    events: VecDeque<EventRow>,
     /// The number of the latest event.
-    happened: u64,
-    /// Why each failing query fails, the most important first.
-    troubles: Vec<(Question, String)>,
+    latest_event_number: u64,
+    /// Why each failing query fails. The map's order puts the most important query first.
+    query_errors: BTreeMap<Query, String>,
 }
 
-/// Whether a node is queried for metrics. The metrics of any other node are outdated, and are dropped.
-fn is_asked(node: &NodeInfo) -> bool {
+/// Whether a node is polled for metrics. The metrics of any other node are outdated, and are dropped.
+fn is_polled(node: &NodeInfo) -> bool {
     match node.state() {
         MemberState::Alive | MemberState::Suspect => true,
         MemberState::Down | MemberState::Left | MemberState::Unspecified => false,
@@ -102,9 +111,9 @@ impl Model {
         match update {
             Update::Status(status) => self.status = status,
             Update::Members(nodes) => {
-                let asked = nodes.iter().filter(|node| is_asked(node)).map(|node| node.node_id.as_str());
-                let asked: HashSet<&str> = asked.collect();
-                self.told.retain(|node, _| asked.contains(node.as_str()));
+                let polled = nodes.iter().filter(|node| is_polled(node)).map(|node| node.node_id.as_str());
+                let polled: HashSet<&str> = polled.collect();
+                self.self_reports.retain(|node, _| polled.contains(node.as_str()));
                 self.nodes = nodes;
             }
             Update::Services(services) => {
@@ -114,26 +123,27 @@ impl Model {
             }
             Update::Stats(stats) => {
                 self.stats = Some(stats);
-                self.troubles.retain(|(of, _)| *of != Question::Stats);
+                self.query_errors.remove(&Query::Stats);
                 self.add_called_services();
             }
             Update::Node { node, at, response } => {
-                let told = self.told.entry(node).or_default();
+                let report = self.self_reports.entry(node).or_default();
                 match response {
                     Ok(metrics) => {
-                        told.history.push(at, *metrics);
-                        told.silent = None;
+                        report.history.push(at, *metrics);
+                        report.error = None;
                     }
-                    Err(why) => *told = SelfReport { silent: Some(why), ..SelfReport::default() },
+                    Err(error) => *report = SelfReport { error: Some(error), ..SelfReport::default() },
                 }
             }
-            Update::EventsAnew => self.events.clear(),
-            Update::Event(evidence) => self.add_event(Occurrence::Evidence(evidence)),
-            Update::Missed(missed) => self.add_event(Occurrence::Missed(missed)),
-            Update::Trouble(question, trouble) => {
-                self.troubles.retain(|(of, _)| *of != question);
-                self.troubles.extend(trouble.map(|trouble| (question, trouble)));
-                self.troubles.sort_by_key(|(question, _)| *question);
+            Update::EventsRestarted => self.events.clear(),
+            Update::Event(evidence) => self.add_event(EventKind::Evidence(evidence)),
+            Update::Missed(missed) => self.add_event(EventKind::Missed(missed)),
+            Update::QueryError(query, Some(error)) => {
+                self.query_errors.insert(query, error);
+            }
+            Update::QueryError(query, None) => {
+                self.query_errors.remove(&query);
             }
         }
     }
@@ -147,7 +157,7 @@ impl Model {
                 ServiceProvider { node_id: node.node_id.clone(), state, ..ServiceProvider::default() };
             for name in &node.services {
                 match self.services.iter_mut().find(|service| service.name == *name) {
-                    // It was alive when the services were listed.
+                    // The node was still alive when the services were listed.
                     Some(service) if service.providers.iter().any(|known| known.node_id == node.node_id) => {}
                     Some(service) => service.providers.push(provider.clone()),
                     None => self.services.push(ServiceInfo {
@@ -177,7 +187,7 @@ impl Model {
         }
     }
 
-    /// The rows of all services in one dimension, worst first.
+    /// The rows of all services in the dimension `by` (service, instance, caller or method), worst first.
     pub(super) fn calls_by<'a>(&'a self, by: &'a str) -> impl Iterator<Item = &'a StatsRow> {
         self.stats.iter().flat_map(|stats| &stats.rows).filter(move |row| row.by == by)
     }
@@ -185,42 +195,48 @@ impl Model {
     /// The node's findings, a line each. Without statistics, only the problems of members are known.
     pub(super) fn problems(&self) -> Vec<String> {
         match &self.stats {
-            Some(stats) => stats.findings.iter().map(|found| found.summary.clone()).collect(),
+            Some(stats) => stats.findings.iter().map(|finding| finding.summary.clone()).collect(),
             None => self.status.problems.clone(),
         }
     }
 
-    fn add_event(&mut self, what: Occurrence) {
-        self.happened += 1;
-        self.events.push_front(Happened { number: self.happened, what });
-        self.events.truncate(EVENTS);
+    fn add_event(&mut self, kind: EventKind) {
+        self.latest_event_number += 1;
+        self.events.push_front(EventRow { number: self.latest_event_number, kind });
+        self.events.truncate(EVENTS_MAX);
     }
 
-    pub(super) fn told(&self, node: &str) -> Option<&SelfReport> {
-        self.told.get(node)
+    pub(super) fn self_report(&self, node: &str) -> Option<&SelfReport> {
+        self.self_reports.get(node)
     }
 
     pub(super) fn rates(&self, node: &str) -> Rates {
-        self.told(node).map(|told| told.history.rates()).unwrap_or_default()
+        self.self_report(node).map(|report| report.history.rates()).unwrap_or_default()
     }
 
     /// Newest first.
-    pub(super) fn events(&self) -> impl Iterator<Item = &Happened> {
+    pub(super) fn events(&self) -> impl Iterator<Item = &EventRow> {
         self.events.iter()
     }
 
     /// Why the most important of the failing queries fails.
-    pub(super) fn trouble(&self) -> Option<&str> {
-        self.troubles.first().map(|(_, trouble)| trouble.as_str())
+    pub(super) fn query_error(&self) -> Option<&str> {
+        self.query_errors.values().next().map(String::as_str)
     }
 
-    /// Sums over the cluster, per second: calls, errors, and bytes of gossip sent.
-    pub(super) fn sums(&self) -> [Option<f64>; 3] {
-        let sum = |of: fn(&StatsRow) -> f64| {
-            self.stats.as_ref().map(|_| self.calls_by("service").map(of).fold(0.0, |a, b| a + b))
-        };
-        let sent = self.told.values().filter_map(|told| told.history.rates().sent).reduce(|a, b| a + b);
-        [sum(|row| row.calls_per_second), sum(|row| row.calls_per_second * stats::error_share(row)), sent]
+    pub(super) fn totals(&self) -> ClusterTotals {
+        let sent = self.self_reports.values().filter_map(|report| report.history.rates().sent);
+        let gossip_sent = sent.reduce(|a, b| a + b);
+        if self.stats.is_none() {
+            return ClusterTotals { gossip_sent, ..ClusterTotals::default() };
+        }
+        let mut calls = 0.0;
+        let mut errors = 0.0;
+        for row in self.calls_by("service") {
+            calls += row.calls_per_second;
+            errors += row.calls_per_second * stats::error_share(row);
+        }
+        ClusterTotals { calls: Some(calls), errors: Some(errors), gossip_sent }
     }
 }
 
@@ -245,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_cluster_is_forgotten_and_who_is_silent_has_no_rates() {
+    fn a_removed_node_is_forgotten_and_a_silent_node_has_no_rates() {
         let (mut model, start) = (Model::default(), Instant::now());
         model.update(cluster(&["a", "b"]));
         for (second, calls) in [(0, 0), (1, 7)] {
@@ -254,16 +270,20 @@ mod tests {
                 model.update(Update::Node { node: node.to_owned(), at, response: response(calls) });
             }
         }
-        assert_eq!(model.sums(), [None, None, Some(14.0)], "without statistics, the calls are unknown");
+        let only_gossip = ClusterTotals { calls: None, errors: None, gossip_sent: Some(14.0) };
+        assert_eq!(model.totals(), only_gossip, "without statistics, the calls are unknown");
         let refused = Err("it refuses connections".to_owned());
         model.update(Update::Node { node: "a".to_owned(), at: start, response: refused });
         assert_eq!((model.rates("a").calls, model.rates("b").calls), (None, Some(7.0)));
-        assert_eq!(model.told("a").and_then(|told| told.silent.as_deref()), Some("it refuses connections"));
+        assert_eq!(
+            model.self_report("a").and_then(|report| report.error.as_deref()),
+            Some("it refuses connections")
+        );
         model.update(cluster(&["a"]));
-        assert!(model.told("b").is_none());
-        assert_eq!(model.sums(), [None; 3]);
+        assert!(model.self_report("b").is_none());
+        assert_eq!(model.totals(), ClusterTotals::default());
         model.update(Update::Stats(Stats::default()));
-        assert_eq!(model.sums(), [Some(0.0), Some(0.0), None]);
+        assert_eq!(model.totals(), ClusterTotals { calls: Some(0.0), errors: Some(0.0), gossip_sent: None });
     }
 
     #[test]
@@ -294,28 +314,28 @@ mod tests {
     }
 
     #[test]
-    fn events_are_the_newest_and_begin_anew_with_a_new_stream() {
+    fn events_are_bounded_and_cleared_by_a_new_stream() {
         let mut model = Model::default();
-        for _ in 0..=EVENTS {
+        for _ in 0..=EVENTS_MAX {
             model.update(Update::Event(Evidence::default()));
         }
         model.update(Update::Missed(3));
-        assert_eq!(model.events().count(), EVENTS);
+        assert_eq!(model.events().count(), EVENTS_MAX);
         let newest = model.events().next().expect("one");
-        assert!(matches!(newest.what, Occurrence::Missed(3)) && newest.number == EVENTS as u64 + 2);
-        model.update(Update::EventsAnew);
+        assert!(matches!(newest.kind, EventKind::Missed(3)) && newest.number == EVENTS_MAX as u64 + 2);
+        model.update(Update::EventsRestarted);
         assert_eq!(model.events().count(), 0);
     }
 
     #[test]
-    fn a_trouble_stands_until_its_question_is_answered() {
+    fn an_error_lasts_until_its_query_succeeds() {
         let mut model = Model::default();
-        model.update(Update::Trouble(Question::Events, Some("no events".to_owned())));
-        model.update(Update::Trouble(Question::Cluster, Some("unreachable".to_owned())));
-        assert_eq!(model.trouble(), Some("unreachable"));
-        model.update(Update::Trouble(Question::Cluster, None));
-        assert_eq!(model.trouble(), Some("no events"));
-        model.update(Update::Trouble(Question::Events, None));
-        assert_eq!(model.trouble(), None);
+        model.update(Update::QueryError(Query::Events, Some("no events".to_owned())));
+        model.update(Update::QueryError(Query::Cluster, Some("unreachable".to_owned())));
+        assert_eq!(model.query_error(), Some("unreachable"));
+        model.update(Update::QueryError(Query::Cluster, None));
+        assert_eq!(model.query_error(), Some("no events"));
+        model.update(Update::QueryError(Query::Events, None));
+        assert_eq!(model.query_error(), None);
     }
 }

@@ -1,10 +1,10 @@
 //! A single snapshot, as text or structured output.
 
 use super::{
-    draw::{self, Setting},
-    model::{Model, Occurrence, Question, Update},
+    draw::{self, FrameContext},
+    model::{EventKind, Model, Query, Update},
+    poller::Poller,
     rows,
-    source::Source,
     view::View,
 };
 use crate::{
@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// The time between the two samples that rates need.
-const BETWEEN: Duration = Duration::from_secs(1);
-/// The most events shown.
-const EVENTS: usize = 10;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The most events that are printed.
+const EVENTS_MAX: usize = 10;
 
 /// The structured output.
 #[derive(Serialize)]
-struct Picture<'a> {
+struct Snapshot<'a> {
     cluster_id: &'a str,
     seen_by: &'a str,
     problems: Vec<String>,
@@ -37,7 +37,7 @@ struct Picture<'a> {
     events: Vec<&'a Evidence>,
 }
 
-/// A node and its metrics; those that it did not report are null.
+/// A node and its metrics. Metrics that the node did not report are null.
 #[derive(Serialize)]
 struct NodeFigures<'a> {
     #[serde(flatten)]
@@ -57,60 +57,68 @@ struct NodeFigures<'a> {
 
 /// Queries all nodes twice and prints the result.
 pub(super) async fn run(
-    source: &Source,
-    first: Vec<Update>,
+    poller: &Poller,
+    initial_updates: Vec<Update>,
     mut view: View,
-    setting: &Setting,
+    context: &FrameContext,
     width: u16,
-    (session, output): (&Session<'_>, &Output),
+    session: &Session<'_>,
+    output: &Output,
 ) -> Outcome {
     let mut model = Model::default();
-    first.into_iter().for_each(|update| model.update(update));
-    let looks = async {
-        ask_nodes(source, &mut model).await;
-        tokio::time::sleep(BETWEEN).await;
-        ask_nodes(source, &mut model).await;
+    for update in initial_updates {
+        model.update(update);
+    }
+    let collect = async {
+        poll_nodes(poller, &mut model).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        poll_nodes(poller, &mut model).await;
         // A silent node has made this take seconds, in which the members may have changed.
         if model.stats.as_ref().is_some_and(|stats| !stats.missing.is_empty()) {
-            model.update(source.stats().await);
+            model.update(poller.stats().await);
             for wants_status in [false, true] {
-                source.cluster(wants_status).await?.into_iter().for_each(|update| model.update(update));
+                for update in poller.cluster(wants_status).await? {
+                    model.update(update);
+                }
             }
         }
-        source.past().await
+        poller.past_events().await
     };
-    let past = waiting("asking every node twice", looks).await;
-    let past = past.map_err(|error| session.call_failure(&error))?;
-    let early = past.len().saturating_sub(EVENTS);
-    past.into_iter().skip(early).for_each(|event| model.update(event));
+    let past_events = waiting("asking every node twice", collect).await;
+    let past_events = past_events.map_err(|error| session.call_failure(&error))?;
+    let surplus = past_events.len().saturating_sub(EVENTS_MAX);
+    for event in past_events.into_iter().skip(surplus) {
+        model.update(event);
+    }
 
-    let setting = &Setting { now: super::unix_now(), ..setting.clone() };
-    let picture = picture(&model, &view);
-    output.object("Top", &picture, |_| text(&model, &mut view, setting, width))?;
+    let context = &FrameContext { now: super::unix_now(), ..context.clone() };
+    let snapshot = snapshot(&model, &view);
+    output.object("Top", &snapshot, |_| text(&model, &mut view, context, width))?;
     Ok(Exit::Success)
 }
 
 /// Queries the metrics of all nodes once, and adds them to `model` as they arrive.
-async fn ask_nodes(source: &Source, model: &mut Model) {
+async fn poll_nodes(poller: &Poller, model: &mut Model) {
     let (sender, mut updates) = mpsc::channel(1);
-    let asked = async {
-        let asked = source.nodes(&sender).await;
+    let send_updates = async {
+        let result = poller.nodes(&sender).await;
+        // Ends the loop below.
         drop(sender);
-        asked
+        result
     };
-    let heard = async {
+    let apply_updates = async {
         while let Some(update) = updates.recv().await {
             model.update(update);
         }
     };
-    let (asked, ()) = tokio::join!(asked, heard);
-    model.update(Update::Trouble(Question::Nodes, asked.err().map(|error| error.to_string())));
+    let (result, ()) = tokio::join!(send_updates, apply_updates);
+    model.update(Update::QueryError(Query::Nodes, result.err().map(|error| error.to_string())));
 }
 
-fn text(model: &Model, view: &mut View, setting: &Setting, width: u16) -> String {
-    let area = Rect::new(0, 0, width, draw::lines(model, view).max(draw::SMALLEST.height));
+fn text(model: &Model, view: &mut View, context: &FrameContext, width: u16) -> String {
+    let area = Rect::new(0, 0, width, draw::lines(model, view).max(draw::MIN_AREA.height));
     let mut buffer = Buffer::empty(area);
-    draw::draw(&mut buffer, area, model, view, setting);
+    draw::draw(&mut buffer, area, model, view, context);
     let line = |y| {
         let cells = (0..area.width).map(|x| buffer[(x, y)].symbol());
         cells.collect::<String>().trim_end().to_owned()
@@ -119,17 +127,17 @@ fn text(model: &Model, view: &mut View, setting: &Setting, width: u16) -> String
     lines.join("\n").trim_end().to_owned() + "\n"
 }
 
-fn picture<'a>(model: &'a Model, view: &View) -> Picture<'a> {
+fn snapshot<'a>(model: &'a Model, view: &View) -> Snapshot<'a> {
     let nodes = rows::nodes(model, view.sort, view.reversed, &view.filter);
-    let events = rows::events(model, &view.filter).into_iter().filter_map(|happened| match &happened.what {
-        Occurrence::Evidence(evidence) => Some(evidence),
-        Occurrence::Missed(_) => None,
+    let events = rows::events(model, &view.filter).into_iter().filter_map(|event| match &event.kind {
+        EventKind::Evidence(evidence) => Some(evidence),
+        EventKind::Missed(_) => None,
     });
-    Picture {
+    Snapshot {
         cluster_id: &model.status.cluster_id,
         seen_by: &model.status.node_id,
         problems: model.problems(),
-        trouble: model.trouble(),
+        trouble: model.query_error(),
         nodes: nodes.into_iter().map(|node| figures(model, node)).collect(),
         services: rows::services(model, &view.filter),
         stats: model.stats.as_ref(),
@@ -139,8 +147,8 @@ fn picture<'a>(model: &'a Model, view: &View) -> Picture<'a> {
 
 fn figures<'a>(model: &'a Model, node: &'a NodeInfo) -> NodeFigures<'a> {
     let rates = model.rates(&node.node_id);
-    let told = model.told(&node.node_id);
-    let latest = told.and_then(|told| told.history.latest());
+    let report = model.self_report(&node.node_id);
+    let latest = report.and_then(|report| report.history.latest());
     let seconds = |duration: Option<Duration>| duration.map(|duration| duration.as_secs_f64());
     NodeFigures {
         node,
@@ -154,6 +162,6 @@ fn figures<'a>(model: &'a Model, node: &'a NodeInfo) -> NodeFigures<'a> {
         gossip_received_bytes_per_second: rates.received,
         process_cpu_ratio: rates.cpu,
         process_resident_memory_bytes: latest.map(|latest| latest.process_resident_memory_bytes),
-        no_answer: told.and_then(|told| told.silent.as_deref()),
+        no_answer: report.and_then(|report| report.error.as_deref()),
     }
 }

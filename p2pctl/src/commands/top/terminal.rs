@@ -14,10 +14,10 @@ impl Terminal {
         })
     }
 
-    pub(super) fn draw(&mut self, picture: impl FnOnce(&mut Buffer, Rect)) -> Result<(), Failure> {
+    pub(super) fn draw(&mut self, render: impl FnOnce(&mut Buffer, Rect)) -> Result<(), Failure> {
         let drawn = self.0.draw(|frame| {
             let area = frame.area();
-            picture(frame.buffer_mut(), area);
+            render(frame.buffer_mut(), area);
         });
         drawn.map(|_| ()).map_err(|error| Failure::other(format!("cannot draw on this terminal: {error}")))
     }
@@ -25,7 +25,8 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // The panic hook has already done so; a second time, the cursor would jump back above the panic message.
+        // During a panic, the hook has already restored the terminal. A second restore would move the cursor back above the panic
+        // message.
         if !std::thread::panicking() {
             restore();
         }
@@ -49,7 +50,7 @@ mod tests {
 
     /// `script` of util-linux provides the terminal.
     #[test]
-    fn a_panic_gives_the_terminal_back_before_it_is_told() {
+    fn a_panic_restores_the_terminal_before_its_message() {
         if std::env::var_os(ON_A_TERMINAL).is_some() {
             let _terminal = Terminal::enter().expect("a terminal");
             panic!("a defect");
@@ -57,7 +58,7 @@ mod tests {
         let program = std::env::current_exe().expect("this one");
         let (_, module) = module_path!().split_once("::").expect("a module of p2pctl");
         let line = format!(
-            "stty -g; '{}' --exact {module}::a_panic_gives_the_terminal_back_before_it_is_told --nocapture; stty -g",
+            "stty -g; '{}' --exact {module}::a_panic_restores_the_terminal_before_its_message --nocapture; stty -g",
             program.display()
         );
         let mut command = Command::new("script");
@@ -66,9 +67,9 @@ mod tests {
             Ok(output) => output,
             Err(error) => return p2p_testkit::skip(&format!("cannot run `script` for a terminal ({error})")),
         };
-        let shown = String::from_utf8_lossy(&output.stdout);
-        let (before, told) = shown.split_once(LEAVE).expect(&shown);
-        assert!(!before.contains("a defect") && told.contains("a defect"), "{shown:?}");
-        assert_eq!(shown.lines().next(), shown.lines().last(), "the modes of the terminal: {shown:?}");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let (before, after) = printed.split_once(LEAVE).expect(&printed);
+        assert!(!before.contains("a defect") && after.contains("a defect"), "{printed:?}");
+        assert_eq!(printed.lines().next(), printed.lines().last(), "the modes of the terminal: {printed:?}");
     }
 }

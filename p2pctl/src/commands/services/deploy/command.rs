@@ -1,6 +1,6 @@
 //! The user's command, which restarts the servers of one host.
 
-use super::{descendants::Family, fleet::StepId, input::Input};
+use super::{descendants::ProcessTree, fleet::StepId, input::CommandInput};
 use crate::{
     error::Failure,
     output::{Output, printable, quoted},
@@ -20,44 +20,51 @@ use std::{
 use tokio::process::{Child, Command};
 
 /// How long the command has to end after SIGTERM, once it is interrupted or has timed out.
-const GRACE: Duration = Duration::from_secs(5);
-const GRACE_POLL: Duration = Duration::from_millis(100);
+const TERMINATION_GRACE: Duration = Duration::from_secs(5);
+const TERMINATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What stands for the host's node id in the command.
-const NODE: &str = "{node}";
-/// What stands for the name of an instance, except in a shell's variable.
-const INSTANCE: &str = "{instance}";
+/// The placeholder for the host's node id in the command.
+const NODE_PLACEHOLDER: &str = "{node}";
+/// The placeholder for the name of an instance.
+const INSTANCE_PLACEHOLDER: &str = "{instance}";
+/// A shell's variable, which contains [`INSTANCE_PLACEHOLDER`] but is not replaced.
 const SHELL_VARIABLE: &str = "${instance}";
 
-pub(super) fn names_its_host(command: &[String]) -> bool {
-    command.iter().any(|word| word.contains(NODE))
+pub(super) fn has_node_placeholder(command: &[String]) -> bool {
+    command.iter().any(|argument| argument.contains(NODE_PLACEHOLDER))
 }
 
-pub(super) fn names_its_instance(command: &[String]) -> bool {
-    command.iter().flat_map(|word| word.split(SHELL_VARIABLE)).any(|part| part.contains(INSTANCE))
+pub(super) fn has_instance_placeholder(command: &[String]) -> bool {
+    command
+        .iter()
+        .flat_map(|argument| argument.split(SHELL_VARIABLE))
+        .any(|part| part.contains(INSTANCE_PLACEHOLDER))
 }
 
-/// The words of `command` for `step`.
-pub(super) fn words_for(command: &[String], step: &StepId) -> Result<Vec<String>, Failure> {
+/// The program and arguments of `command`, with the placeholders replaced for `step`.
+pub(super) fn argv_for(command: &[String], step: &StepId) -> Result<Vec<String>, Failure> {
     let instance = step.instance.clone().unwrap_or_default().to_string();
     // The name comes from the step's node, and must become neither an option nor a parent directory.
-    if names_its_instance(command) && instance.starts_with(['-', '.']) {
-        let text =
-            format!("the instance {step} cannot stand for {INSTANCE}, because its name begins with - or .");
+    if has_instance_placeholder(command) && instance.starts_with(['-', '.']) {
+        let text = format!(
+            "the instance {step} cannot stand for {INSTANCE_PLACEHOLDER}, because its name begins with - or ."
+        );
         return Err(Failure::other(text).hint("Register it under another name."));
     }
-    let mut words = Vec::new();
-    for word in command {
-        let parts: Vec<String> =
-            word.split(SHELL_VARIABLE).map(|part| part.replace(INSTANCE, &instance)).collect();
-        words.push(parts.join(SHELL_VARIABLE).replace(NODE, step.node_id.as_str()));
+    let mut argv = Vec::new();
+    for argument in command {
+        let parts: Vec<String> = argument
+            .split(SHELL_VARIABLE)
+            .map(|part| part.replace(INSTANCE_PLACEHOLDER, &instance))
+            .collect();
+        argv.push(parts.join(SHELL_VARIABLE).replace(NODE_PLACEHOLDER, step.node_id.as_str()));
     }
-    Ok(words)
+    Ok(argv)
 }
 
-/// `words` as one would type them.
-pub(super) fn shown(words: &[String]) -> String {
-    words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+/// `argv` as one would type it in a shell.
+pub(super) fn command_line(argv: &[String]) -> String {
+    argv.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn interrupted() -> Failure {
@@ -65,9 +72,9 @@ pub(super) fn interrupted() -> Failure {
 }
 
 /// A command that has been started.
-pub(super) struct Running {
+pub(super) struct RunningCommand {
     child: Child,
-    shown: String,
+    command_line: String,
 }
 
 /// Fails if `program` is no executable file, at its path or in a directory of `PATH`.
@@ -90,9 +97,13 @@ fn cannot_run(program: &str, cause: impl std::fmt::Display) -> Failure {
         .line("The command runs without a shell; for a line of shell code, begin with `sh -c`.")
 }
 
-/// Starts `words` without a shell.
-pub(super) fn start(words: &[String], input: &Input, output: &Output) -> Result<Running, Failure> {
-    let (program, arguments) = words.split_first().expect("the command line requires a command");
+/// Starts `argv` without a shell.
+pub(super) fn start(
+    argv: &[String],
+    input: &CommandInput,
+    output: &Output,
+) -> Result<RunningCommand, Failure> {
+    let (program, arguments) = argv.split_first().expect("the command line requires a command");
     let mut command = Command::new(program);
     command.args(arguments).stdin(input.rewind()?);
     // ssh and sudo can pass the environment on to a worker, which must never see a token that may write.
@@ -101,18 +112,18 @@ pub(super) fn start(words: &[String], input: &Input, output: &Output) -> Result<
         command.stdout(io::stderr());
     }
     let child = command.spawn().map_err(|error| cannot_run(program, error))?;
-    Ok(Running { child, shown: printable(&shown(words)) })
+    Ok(RunningCommand { child, command_line: printable(&command_line(argv)) })
 }
 
-impl Running {
-    /// Waits until the command ends. Ends it at `timeout`, or if a signal asks to stop.
+impl RunningCommand {
+    /// Waits until the command ends. Terminates the command at `timeout`, or when p2pctl gets a stop signal.
     pub(super) async fn finish(
         mut self,
-        input: &mut Input,
+        input: &mut CommandInput,
         timeout: Option<Duration>,
         stop: &mut Stop,
     ) -> Result<(), Failure> {
-        let shown = &self.shown;
+        let command_line = &self.command_line;
         let pipe = self.child.stdin.take();
         let expiry = OptionFuture::from(timeout.map(tokio::time::sleep));
         let failure = tokio::select! {
@@ -120,12 +131,12 @@ impl Running {
             () = stop.asked() => interrupted(),
             status = self.child.wait() => return match status {
                 Ok(status) if status.success() => Ok(()),
-                Ok(status) => Err(Failure::other(format!("`{shown}` has failed ({status})"))),
-                Err(error) => Err(Failure::other(format!("cannot wait for `{shown}`: {error}"))),
+                Ok(status) => Err(Failure::other(format!("`{command_line}` has failed ({status})"))),
+                Err(error) => Err(Failure::other(format!("cannot wait for `{command_line}`: {error}"))),
             },
             Some(()) = expiry => {
                 let timeout = format_duration(timeout.unwrap_or_default());
-                Failure::timed_out(format!("`{shown}` was stopped after {timeout} (--command-timeout)"))
+                Failure::timed_out(format!("`{command_line}` was stopped after {timeout} (--command-timeout)"))
             }
             Err(failure) = input.feed(pipe) => failure,
         };
@@ -134,17 +145,17 @@ impl Running {
     }
 }
 
-/// Ends `child` and its descendants, so that none restarts a server that gets calls again.
+/// Ends `child` and its descendants. A surviving descendant could restart a server that gets calls again.
 async fn terminate(child: &mut Child) {
     let Some(id) = child.id() else { return };
-    let mut family = Family::of(id);
-    family.signal(Signal::TERM);
-    let began = Instant::now();
-    while family.refresh() && began.elapsed() < GRACE {
-        tokio::time::sleep(GRACE_POLL).await;
+    let mut tree = ProcessTree::of(id);
+    tree.signal(Signal::TERM);
+    let started_at = Instant::now();
+    while tree.refresh() && started_at.elapsed() < TERMINATION_GRACE {
+        tokio::time::sleep(TERMINATION_POLL_INTERVAL).await;
     }
-    family.signal(Signal::KILL);
-    // An error means that it has ended already.
+    tree.signal(Signal::KILL);
+    // An error means that the child has ended already.
     child.kill().await.ok();
 }
 
@@ -159,15 +170,15 @@ mod tests {
     #[test]
     fn a_shells_variable_is_no_placeholder() {
         let command = ["{node}:{instance} ${instance}".to_owned()];
-        assert_eq!(words_for(&command, &step("default")).unwrap(), ["web-1:default ${instance}"]);
-        assert!(names_its_instance(&command) && !names_its_instance(&["${instance}".to_owned()]));
+        assert_eq!(argv_for(&command, &step("default")).unwrap(), ["web-1:default ${instance}"]);
+        assert!(has_instance_placeholder(&command) && !has_instance_placeholder(&["${instance}".to_owned()]));
     }
 
     #[test]
     fn an_instance_name_becomes_no_option() {
         for name in ["-rf", ".."] {
-            words_for(&["{instance}".to_owned()], &step(name)).unwrap_err();
-            words_for(&["{node}".to_owned()], &step(name)).unwrap();
+            argv_for(&["{instance}".to_owned()], &step(name)).unwrap_err();
+            argv_for(&["{node}".to_owned()], &step(name)).unwrap();
         }
     }
 }

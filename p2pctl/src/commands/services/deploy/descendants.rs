@@ -4,49 +4,61 @@
 use rustix::process::{Pid, Signal, kill_process};
 use sysinfo::{ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};
 
-/// A process and its descendants, each with its start time, which tells it from a later process with the same id.
-pub(super) struct Family(Vec<(sysinfo::Pid, u64)>);
+/// Identifies a process. The start time distinguishes it from a later process with the same id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ProcessKey {
+    id: sysinfo::Pid,
+    start_time: u64,
+}
 
-impl Family {
+/// A process and its descendants.
+pub(super) struct ProcessTree {
+    members: Vec<ProcessKey>,
+}
+
+impl ProcessTree {
     pub(super) fn of(id: u32) -> Self {
-        let Some(system) = all_processes() else { return Self(Vec::new()) };
+        let mut tree = Self { members: Vec::new() };
+        let Some(system) = all_processes() else { return tree };
         let id = sysinfo::Pid::from_u32(id);
-        let mut family =
-            Self(system.process(id).map(|process| (id, process.start_time())).into_iter().collect());
-        family.update(&system);
-        family
+        if let Some(process) = system.process(id) {
+            tree.members.push(ProcessKey { id, start_time: process.start_time() });
+        }
+        tree.update(&system);
+        tree
     }
 
     /// Sends `signal` to the members that still run, and to the processes that they have started meanwhile.
     pub(super) fn signal(&mut self, signal: Signal) {
         self.refresh();
-        for (id, _) in &self.0 {
-            if let Some(pid) = i32::try_from(id.as_u32()).ok().and_then(Pid::from_raw) {
+        for member in &self.members {
+            if let Some(pid) = i32::try_from(member.id.as_u32()).ok().and_then(Pid::from_raw) {
                 // An error means that the process has ended, or belongs to another user, as under sudo.
                 kill_process(pid, signal).ok();
             }
         }
     }
 
-    /// Forgets the members that have ended, and adds new ones. Returns whether any is left.
+    /// Forgets the members that have ended, and adds new descendants. Returns whether any member is left.
     pub(super) fn refresh(&mut self) -> bool {
         if let Some(system) = all_processes() {
             self.update(&system);
         }
-        !self.0.is_empty()
+        !self.members.is_empty()
     }
 
     fn update(&mut self, system: &System) {
-        self.0.retain(|(id, started)| {
-            let Some(process) = system.process(*id) else { return false };
-            process.start_time() == *started && process.status() != ProcessStatus::Zombie
+        self.members.retain(|member| {
+            let Some(process) = system.process(member.id) else { return false };
+            process.start_time() == member.start_time && process.status() != ProcessStatus::Zombie
         });
+        // A breadth-first search: children are appended to the list, and so are searched in turn.
         let mut next = 0;
-        while let Some(&(parent, _)) = self.0.get(next) {
+        while let Some(&parent) = self.members.get(next) {
             for (id, process) in system.processes() {
-                let member = (*id, process.start_time());
-                if process.parent() == Some(parent) && !self.0.contains(&member) {
-                    self.0.push(member);
+                let key = ProcessKey { id: *id, start_time: process.start_time() };
+                if process.parent() == Some(parent.id) && !self.members.contains(&key) {
+                    self.members.push(key);
                 }
             }
             next += 1;

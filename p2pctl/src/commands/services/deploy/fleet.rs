@@ -1,10 +1,10 @@
-//! The hosts and instances to deploy, and those that are left out.
+//! The hosts and instances to deploy, and the hosts that are left out.
 
 use super::{DeployArgs, command, probation};
 use crate::{
     commands::services::{
         Target,
-        state::{Leased, POLL_INTERVAL},
+        state::{LeaseClient, POLL_INTERVAL},
         with_instance,
     },
     error::Failure,
@@ -26,18 +26,18 @@ use std::{
 };
 use tonic::Status;
 
-/// How long the cluster may take to declare a host down that cannot be reached.
+/// How long the cluster may take to declare an unreachable host down.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a deploy acts on.
 pub(super) struct Fleet {
     pub(super) connection: Connection,
-    /// Whether the connected node is a coordinator that acts on others, and not the only host.
+    /// Whether the connected node is a coordinator that forwards requests to the hosts. Otherwise it is the only host to deploy.
     is_forwarded: bool,
     /// The only instance to deploy on each host; `None` for all.
     instance: Option<InstanceName>,
     /// In the order of their restarts.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<DeployStep>,
     pub(super) left_out: Vec<LeftOut>,
 }
 
@@ -58,7 +58,7 @@ fn instance_as_text<S: Serializer>(
 }
 
 impl StepId {
-    /// What it selects of the services with these `names`.
+    /// The step's targets among the services with these `names`.
     fn targets(&self, names: &[ServiceName]) -> Vec<Target> {
         names.iter().map(|name| Target { name: name.clone(), instance: self.instance.clone() }).collect()
     }
@@ -75,30 +75,62 @@ impl fmt::Display for StepId {
 }
 
 /// A step, with its instances as their node has reported them.
-pub(super) struct Step {
+pub(super) struct DeployStep {
     pub(super) id: StepId,
-    /// Those of the deploy's names that it provides.
+    /// The services of the deploy that the step provides.
     names: Vec<ServiceName>,
-    /// Its instances of those, except the disabled ones.
+    /// The step's instances of those services, except the disabled instances.
     pub(super) instances: Vec<Instance>,
     /// The other registrations of the same processes, which are drained with them.
     pub(super) shared: Vec<Target>,
 }
 
-/// Instances, by node, service and the name of the instance.
+/// The instances that the deploy has already handled. Any other instance has arrived during the deploy.
 #[derive(Default)]
-pub(super) struct Known(BTreeSet<(String, String, String)>);
+pub(super) struct KnownInstances {
+    keys: BTreeSet<InstanceKey>,
+}
 
-impl Known {
-    pub(super) fn add(&mut self, step: &Step) {
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct InstanceKey {
+    node: String,
+    service: String,
+    instance: String,
+}
+
+impl KnownInstances {
+    pub(super) fn add(&mut self, step: &DeployStep) {
         for Instance { info, .. } in &step.instances {
-            self.0.insert((step.node().to_string(), info.name.clone(), info.instance.clone()));
+            self.keys.insert(InstanceKey {
+                node: step.node().to_string(),
+                service: info.name.clone(),
+                instance: info.instance.clone(),
+            });
         }
     }
 
     fn has(&self, node: &str, service: &str, instance: &str) -> bool {
-        self.0.contains(&(node.to_owned(), service.to_owned(), instance.to_owned()))
+        self.keys.contains(&InstanceKey {
+            node: node.to_owned(),
+            service: service.to_owned(),
+            instance: instance.to_owned(),
+        })
     }
+}
+
+/// What a deploy does with one host.
+enum HostPlan {
+    Restart(Vec<DeployStep>),
+    LeaveOut(LeftOutReason),
+}
+
+/// The order of the steps, from first to last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum StepRank {
+    /// The step's restart costs no call, and may bring back an instance.
+    GetsNoCalls,
+    CallsFail,
+    Serves,
 }
 
 /// One process of one service.
@@ -106,7 +138,7 @@ pub(super) struct Instance {
     pub(super) target: Target,
     pub(super) info: UpstreamInfo,
     pub(super) is_grpc: bool,
-    /// Whether the connected node had ejected it when the plan was made.
+    /// Whether the connected node had ejected the instance when the plan was made.
     was_ejected: bool,
 }
 
@@ -114,22 +146,23 @@ pub(super) struct Instance {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct LeftOut {
     pub(super) node_id: NodeId,
-    pub(super) reason: Reason,
+    pub(super) reason: LeftOutReason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Reason {
-    /// A stolen worker can claim any name, and must not get the user's command run against it.
+pub(super) enum LeftOutReason {
+    /// The policy excludes the host. A stolen worker can claim any name, and must not get the user's command run against it.
     Excluded,
     Disabled,
     Down,
     /// An ephemeral host is down. Nobody expects it back.
     Gone,
+    /// The host has an instance that arrived too late to be deployed.
     Arrived,
 }
 
-impl Reason {
+impl LeftOutReason {
     pub(super) fn text(self) -> &'static str {
         match self {
             Self::Excluded => "`providers` in the policy excludes it",
@@ -157,7 +190,7 @@ impl Fleet {
         session.response(Self::survey(args, &connection)).await
     }
 
-    /// Asks `connection` which hosts provide the services, and sorts them into those to restart and those to leave out.
+    /// Finds the hosts that provide the services, and decides for each whether to restart it or to leave it out.
     async fn survey(args: &DeployArgs, connection: &Connection) -> Result<Self, CallError> {
         let mut fleet = Self {
             connection: connection.waiting_for_rate_limits(RATE_LIMIT_WAIT),
@@ -185,12 +218,12 @@ impl Fleet {
             let excluded = fleet.excluded_providers(name).await?;
             let is_excluded = |node: &NodeId| args.all && excluded.iter().any(|name| name == node.as_str());
             for (node, reason) in down {
-                let reason = if is_excluded(&node) { Reason::Excluded } else { reason };
+                let reason = if is_excluded(&node) { LeftOutReason::Excluded } else { reason };
                 fleet.leave_out(node, reason);
             }
             for node in providers {
                 if is_excluded(&node) {
-                    fleet.leave_out(node, Reason::Excluded);
+                    fleet.leave_out(node, LeftOutReason::Excluded);
                     continue;
                 }
                 let names = names_by_host.entry(node).or_default();
@@ -199,54 +232,58 @@ impl Fleet {
                 }
             }
         }
-        // A host that may provide one of the services is restarted for that.
+        // A host that is excluded for one service, but may provide another, is restarted.
         fleet.left_out.retain(|host| !names_by_host.contains_key(&host.node_id));
 
         for (node, names) in names_by_host {
-            match fleet.steps_of(args, &node, names, &services).await? {
-                Ok(steps) => fleet.steps.extend(steps),
-                Err(reason) => fleet.leave_out(node, reason),
+            match fleet.plan_host(args, &node, names, &services).await? {
+                HostPlan::Restart(steps) => fleet.steps.extend(steps),
+                HostPlan::LeaveOut(reason) => fleet.leave_out(node, reason),
             }
         }
-        fleet.steps.sort_by_key(Step::rank);
+        fleet.steps.sort_by_key(DeployStep::rank);
         Ok(fleet)
     }
 
     /// The steps that restart `names` at `node`, or the reason to leave that host out.
-    async fn steps_of(
+    async fn plan_host(
         &self,
         args: &DeployArgs,
         node: &NodeId,
         names: Vec<ServiceName>,
         services: &[ServiceInfo],
-    ) -> Result<Result<Vec<Step>, Reason>, CallError> {
+    ) -> Result<HostPlan, CallError> {
         let id = StepId { node_id: node.clone(), instance: args.instance.clone() };
-        let host = match self.look(id, names).await {
+        let host = match self.fetch_step(id, names).await {
             Ok(host) => host,
             Err(error) if args.all && may_pass(&error) && self.is_gone(node).await => {
-                return Ok(Err(Reason::Gone));
+                return Ok(HostPlan::LeaveOut(LeftOutReason::Gone));
             }
             Err(error) => return Err(error),
         };
         if host.instances.is_empty() {
-            return Ok(Err(Reason::Disabled));
+            return Ok(HostPlan::LeaveOut(LeftOutReason::Disabled));
         }
         let mut steps = Vec::new();
-        if command::names_its_instance(&args.command) {
+        if command::has_instance_placeholder(&args.command) {
             for (instance, names) in host.names_by_instance() {
-                steps.push(self.look(StepId { node_id: node.clone(), instance }, names).await?);
+                steps.push(self.fetch_step(StepId { node_id: node.clone(), instance }, names).await?);
             }
         } else {
             steps.push(host);
         }
         for step in &mut steps {
-            step.note_ejections(services);
+            step.record_ejections(services);
         }
-        Ok(Ok(steps))
+        Ok(HostPlan::Restart(steps))
     }
 
     /// The steps for the instances that are not `known`, and that the plan would have had.
-    pub(super) async fn arrivals(&self, args: &DeployArgs, known: &Known) -> Result<Vec<Step>, CallError> {
+    pub(super) async fn arrivals(
+        &self,
+        args: &DeployArgs,
+        known: &KnownInstances,
+    ) -> Result<Vec<DeployStep>, CallError> {
         let mut services = self.connection.list_services().await?;
         for service in &mut services {
             service.providers.retain(|provider| {
@@ -267,21 +304,23 @@ impl Fleet {
         }
         let mut steps = Vec::new();
         for (node, names) in names_by_host {
-            steps.extend(self.steps_of(args, &node, names, &services).await?.unwrap_or_default());
+            if let HostPlan::Restart(host_steps) = self.plan_host(args, &node, names, &services).await? {
+                steps.extend(host_steps);
+            }
         }
         steps.retain(|step| {
             step.instances.iter().any(|instance| {
                 !known.has(step.node().as_str(), &instance.info.name, &instance.info.instance)
             })
         });
-        steps.sort_by_key(Step::rank);
+        steps.sort_by_key(DeployStep::rank);
         Ok(steps)
     }
 
     /// Whether `node`, which cannot be reached, is ephemeral and is declared down within [`DOWN_TIMEOUT`].
     pub(super) async fn is_gone(&self, node: &NodeId) -> bool {
-        let began = Instant::now();
-        while began.elapsed() < DOWN_TIMEOUT {
+        let started_at = Instant::now();
+        while started_at.elapsed() < DOWN_TIMEOUT {
             let Ok(members) = self.connection.list_nodes().await else { return false };
             let Some(member) = members.iter().find(|member| member.node_id == node.as_str()) else {
                 return false;
@@ -297,7 +336,7 @@ impl Fleet {
         false
     }
 
-    /// The live nodes that publish the instance of `name` that is wanted.
+    /// The live nodes that provide `name`. With `--instance`, only the nodes that have that instance.
     fn providers_of(&self, name: &ServiceName, services: &[ServiceInfo]) -> Result<Vec<NodeId>, CallError> {
         let mut nodes = Vec::new();
         for service in services.iter().filter(|service| service.name == name.as_str()) {
@@ -316,7 +355,7 @@ impl Fleet {
         Ok(self.connection.check_drain(request).await?.excluded_nodes)
     }
 
-    fn leave_out(&mut self, node_id: NodeId, reason: Reason) {
+    fn leave_out(&mut self, node_id: NodeId, reason: LeftOutReason) {
         if !self.left_out.iter().any(|host| host.node_id == node_id) {
             self.left_out.push(LeftOut { node_id, reason });
         }
@@ -338,18 +377,19 @@ impl Fleet {
         Status::not_found(text).into()
     }
 
-    /// The present state of a `step` of the plan.
-    pub(super) async fn poll_again(&self, step: &Step) -> Result<Step, CallError> {
-        self.look(step.id.clone(), step.names.clone()).await
+    /// The current state of a `step` of the plan.
+    pub(super) async fn poll_again(&self, step: &DeployStep) -> Result<DeployStep, CallError> {
+        self.fetch_step(step.id.clone(), step.names.clone()).await
     }
 
-    /// Asks the node of `id` for its instances of `names`, except the disabled ones. Fails if it provides a name only
+    /// Asks the node of `id` for its instances of `names`, except the disabled instances. Fails if the node provides a name only
     /// as part of a pattern.
-    async fn look(&self, id: StepId, names: Vec<ServiceName>) -> Result<Step, CallError> {
+    async fn fetch_step(&self, id: StepId, names: Vec<ServiceName>) -> Result<DeployStep, CallError> {
         let node = &id.node_id;
         let targets = id.targets(&names);
-        let leased = Leased::new(self.connection.clone(), node.clone(), self.is_forwarded, &targets);
-        let response = leased.send_once(LeaseAction::Unspecified).await?;
+        let lease_client =
+            LeaseClient::new(self.connection.clone(), node.clone(), self.is_forwarded, &targets);
+        let response = lease_client.send_once(LeaseAction::Unspecified).await?;
         let mut instances = Vec::new();
         for target in &targets {
             let service = response.services.iter().find(|service| service.name == target.name.as_str());
@@ -374,12 +414,12 @@ impl Fleet {
                 shared_target(text).ok_or_else(|| Status::internal("a node has named an invalid service"))?,
             );
         }
-        Ok(Step { id, names, instances, shared })
+        Ok(DeployStep { id, names, instances, shared })
     }
 
     /// A new lease on the processes of `step`, which is yet to be claimed.
-    pub(super) fn lease_for(&self, step: &Step) -> Leased {
-        Leased::new(
+    pub(super) fn lease_for(&self, step: &DeployStep) -> LeaseClient {
+        LeaseClient::new(
             self.connection.clone(),
             step.node().clone(),
             self.is_forwarded,
@@ -396,8 +436,8 @@ impl Fleet {
     }
 }
 
-impl Step {
-    /// The names of which it has an instance to deploy.
+impl DeployStep {
+    /// The services of which the step has an instance to deploy.
     pub(super) fn names(&self) -> impl Iterator<Item = &ServiceName> {
         self.names.iter().filter(|name| self.instances_of(name).next().is_some())
     }
@@ -410,27 +450,27 @@ impl Step {
         &self.id.node_id
     }
 
-    /// Its instances, each by itself.
+    /// One target for each of the step's instances.
     pub(super) fn targets(&self) -> impl Iterator<Item = &Target> {
         self.instances.iter().map(|instance| &instance.target)
     }
 
-    /// The same step with only those of its instances whose targets are `named`.
+    /// The same step, reduced to the instances whose targets are in `named`.
     pub(super) fn with_only(mut self, named: &[String]) -> Self {
         self.instances.retain(|instance| named.contains(&instance.target.to_string()));
         self
     }
 
-    /// Its instances and those that share their processes, for a message.
+    /// The names of the step's instances and of the registrations that share their processes, for a message.
     pub(super) fn instance_names(&self) -> String {
-        let shown = |target: &Target| {
+        let name_of = |target: &Target| {
             with_instance(target.name.as_str(), target.instance.clone().unwrap_or_default().as_str())
         };
-        let own: Vec<String> = self.targets().map(shown).collect();
+        let own: Vec<String> = self.targets().map(name_of).collect();
         if self.shared.is_empty() {
             return own.join(", ");
         }
-        let shared: Vec<String> = self.shared.iter().map(shown).collect();
+        let shared: Vec<String> = self.shared.iter().map(name_of).collect();
         format!("{}, and in the same process {}", own.join(", "), shared.join(", "))
     }
 
@@ -438,10 +478,14 @@ impl Step {
         self.instances.iter().any(Instance::serves)
     }
 
-    /// Orders the steps. Those that get no calls come first: their restart costs no call, and may bring back an instance. Those
-    /// whose calls fail come next.
-    fn rank(&self) -> (bool, bool) {
-        (self.serves(), self.instances.iter().any(Instance::is_available))
+    fn rank(&self) -> StepRank {
+        if self.serves() {
+            StepRank::Serves
+        } else if self.instances.iter().any(Instance::is_available) {
+            StepRank::CallsFail
+        } else {
+            StepRank::GetsNoCalls
+        }
     }
 
     /// The services of each instance name. Instances of several services that share a name are one process.
@@ -453,14 +497,14 @@ impl Step {
         names
     }
 
-    fn note_ejections(&mut self, services: &[ServiceInfo]) {
+    fn record_ejections(&mut self, services: &[ServiceInfo]) {
         for instance in &mut self.instances {
             let provider = instance.provider_in(services, &self.id.node_id);
             instance.was_ejected = provider.is_some_and(|provider| !provider.ejection.is_empty());
         }
     }
 
-    /// Whether `services` list all its instances as serving, except those that may stand by.
+    /// Whether `services` list all of the step's instances as serving. Instances that may be standbys are exempt.
     pub(super) fn serves_in(&self, services: &[ServiceInfo]) -> bool {
         self.instances.iter().filter(|instance| !instance.info.may_stand_by).all(|instance| {
             let provider = instance.provider_in(services, self.node());
@@ -492,17 +536,17 @@ impl Instance {
         with_instance(self.target.name.as_str(), &self.info.instance)
     }
 
-    /// Whether it gets calls, and they succeed.
+    /// Whether the instance gets calls, and they succeed.
     pub(super) fn serves(&self) -> bool {
         self.is_available() && !self.was_ejected && !probation::latest_calls_fail(&self.info)
     }
 
-    /// Whether it is enabled and passes its health check.
+    /// Whether the instance is enabled and passes its health check.
     fn is_available(&self) -> bool {
         self.info.state() == ServiceState::Serving && self.info.healthy
     }
 
-    /// Its entry in `services`, as the provider at `node`.
+    /// The instance's entry in `services`, as the provider at `node`.
     fn provider_in<'a>(&self, services: &'a [ServiceInfo], node: &NodeId) -> Option<&'a ServiceProvider> {
         let service = services.iter().find(|service| service.name == self.info.name)?;
         service
@@ -511,7 +555,7 @@ impl Instance {
             .find(|provider| provider.node_id == node.as_str() && provider.instance == self.info.instance)
     }
 
-    /// Whether it will get calls again after its restart. A standby will not.
+    /// Whether the instance will get calls again after its restart. A standby will not.
     pub(super) fn will_serve(&self) -> bool {
         self.info.healthy || !self.info.may_stand_by
     }
@@ -524,7 +568,10 @@ fn shared_target(text: &str) -> Option<Target> {
 }
 
 /// The hosts of `name` that are down, or have stopped and are expected back.
-fn down_providers(name: &ServiceName, members: &[NodeInfo]) -> Result<Vec<(NodeId, Reason)>, CallError> {
+fn down_providers(
+    name: &ServiceName,
+    members: &[NodeInfo],
+) -> Result<Vec<(NodeId, LeftOutReason)>, CallError> {
     let mut nodes = Vec::new();
     for member in members {
         let is_down = match member.state() {
@@ -533,14 +580,14 @@ fn down_providers(name: &ServiceName, members: &[NodeInfo]) -> Result<Vec<(NodeI
             MemberState::Alive | MemberState::Suspect | MemberState::Unspecified => false,
         };
         if is_down && !member.evicted && member.services.iter().any(|service| service == name.as_str()) {
-            let reason = if member.ephemeral { Reason::Gone } else { Reason::Down };
+            let reason = if member.ephemeral { LeftOutReason::Gone } else { LeftOutReason::Down };
             nodes.push((node_id(&member.node_id)?, reason));
         }
     }
     Ok(nodes)
 }
 
-/// Parses an id from a response. A valid one is safe in a command: it has no spaces, and begins with no hyphen.
+/// Parses a node id from a response. A valid id is safe in a command: it has no spaces, and does not begin with a hyphen.
 fn node_id(text: &str) -> Result<NodeId, CallError> {
     text.parse().map_err(|_| Status::internal("the node has named an invalid node id").into())
 }
@@ -549,7 +596,7 @@ fn node_id(text: &str) -> Result<NodeId, CallError> {
 mod tests {
     use super::*;
 
-    fn step(state: ServiceState, was_ejected: bool) -> Step {
+    fn step(state: ServiceState, was_ejected: bool) -> DeployStep {
         let name: ServiceName = "shop".parse().unwrap();
         let instance = Instance {
             target: Target { name: name.clone(), instance: None },
@@ -558,7 +605,7 @@ mod tests {
             was_ejected,
         };
         let id = StepId { node_id: "web-1".parse().unwrap(), instance: None };
-        Step { id, names: vec![name], instances: vec![instance], shared: Vec::new() }
+        DeployStep { id, names: vec![name], instances: vec![instance], shared: Vec::new() }
     }
 
     #[test]

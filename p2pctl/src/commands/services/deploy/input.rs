@@ -18,13 +18,13 @@ use tokio::{
     process::ChildStdin,
 };
 
-/// How much of a pipe is kept for later steps.
+/// How much of a pipe is buffered for later steps.
 const REPLAY_MAX_MIB: usize = 64;
 /// The interval at which a command's pipe is checked for whether the command has begun to read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) enum Input {
-    /// The command inherits a terminal, and the input of a single step.
+pub(super) enum CommandInput {
+    /// The command inherits standard input, because that is a terminal or because the command runs only once.
     Inherited,
     /// The command inherits a file, which is rewound to this offset.
     File(u64),
@@ -32,7 +32,7 @@ pub(super) enum Input {
     Pipe(Replay),
 }
 
-impl Input {
+impl CommandInput {
     /// `is_repeated` says that the command may run more than once.
     pub(super) fn new(is_repeated: bool) -> Result<Self, Failure> {
         if !is_repeated || io::stdin().is_terminal() {
@@ -44,10 +44,10 @@ impl Input {
         // Unchecked, because the checked constructor refuses sockets and turns blocking mode off.
         let copy = io::stdin().as_fd().try_clone_to_owned().map_err(unreadable)?;
         let source = Receiver::from_owned_fd_unchecked(copy).map_err(unreadable)?;
-        Ok(Self::Pipe(Replay { source, kept: Vec::new(), has_overflowed: false }))
+        Ok(Self::Pipe(Replay { source, buffered: Vec::new(), has_overflowed: false }))
     }
 
-    /// Fails if the next command could not get what the earlier ones have read.
+    /// Fails if the next run of the command could not get the bytes that earlier runs have read.
     pub(super) fn check(&self) -> Result<(), Failure> {
         if let Self::Pipe(replay) = self
             && replay.has_overflowed
@@ -86,25 +86,26 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::other(format!("cannot pass stdin to the command: {error}"))
 }
 
-/// A pipe or socket, and what has been read from it. The pipe may never end, so nothing waits for that.
+/// A pipe or socket, and the bytes that have been read from it. The pipe may never end, so it is not read to its end in advance.
 pub(super) struct Replay {
     source: Receiver,
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
     has_overflowed: bool,
 }
 
 impl Replay {
-    /// May be cancelled at any point: bytes are kept before they are written.
+    /// Writes the buffered bytes to `pipe`, and then new bytes as they arrive. May be cancelled at any point, because bytes are
+    /// buffered before they are written.
     async fn feed(&mut self, mut pipe: ChildStdin) -> io::Result<()> {
         let mut already_written = 0;
-        if self.kept.is_empty() {
+        if self.buffered.is_empty() {
             already_written = self.await_first_read(&mut pipe).await?;
         }
-        pipe.write_all(&self.kept).await?;
-        while let Some(length) = self.available().await? {
+        pipe.write_all(&self.buffered).await?;
+        while let Some(length) = self.readable_bytes().await? {
             let mut chunk = vec![0; length];
             let length = rustix::io::read(io::stdin(), &mut chunk)?;
-            self.keep(&chunk[..length]);
+            self.buffer(&chunk[..length]);
             pipe.write_all(&chunk[already_written..length]).await?;
             already_written = 0;
         }
@@ -115,7 +116,7 @@ impl Replay {
     /// reads nothing must leave the input alone, which may be the rest of a script or of a `while read` loop.
     /// Returns how many bytes were written.
     async fn await_first_read(&self, pipe: &mut ChildStdin) -> io::Result<usize> {
-        if self.available().await?.is_none() {
+        if self.readable_bytes().await?.is_none() {
             return Ok(0);
         }
         let mut byte = [0];
@@ -132,7 +133,7 @@ impl Replay {
 
     /// Waits until bytes can be read without blocking, and returns their number; `None` at the end of the input.
     /// The descriptor stays in blocking mode, because other processes share it.
-    async fn available(&self) -> io::Result<Option<usize>> {
+    async fn readable_bytes(&self) -> io::Result<Option<usize>> {
         loop {
             let is_closed = self.source.ready(Interest::READABLE).await?.is_read_closed();
             // `WouldBlock` makes the next `ready` wait for an event.
@@ -147,12 +148,12 @@ impl Replay {
         }
     }
 
-    fn keep(&mut self, chunk: &[u8]) {
-        if self.kept.len() + chunk.len() > REPLAY_MAX_MIB << 20 {
+    fn buffer(&mut self, chunk: &[u8]) {
+        if self.buffered.len() + chunk.len() > REPLAY_MAX_MIB << 20 {
             self.has_overflowed = true;
         }
         if !self.has_overflowed {
-            self.kept.extend_from_slice(chunk);
+            self.buffered.extend_from_slice(chunk);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! A step's lease: the wait for its turn, its renewal, and its end.
 
-use super::progress::{Phase, Progress};
+use super::progress::{Phase, StepProgress};
 use crate::{
-    commands::services::state::{Leased, POLL_INTERVAL},
+    commands::services::state::{LeaseClient, POLL_INTERVAL},
     error::Failure,
     output::printable,
     session::Session,
@@ -11,33 +11,34 @@ use p2p_proto::v1::{LeaseAction, LeasePhase};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// The pause between renewals.
+/// The delay between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout of a renewal. The lease outlasts two that fail, as at a coordinator that has vanished.
+/// The timeout of a renewal. The lease outlasts two failed renewals, as when a coordinator has vanished.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the node has to confirm the end of a lease, which also ends by itself.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Claims the lease, and waits until no other deploy of the same services comes first. The node may still list the `previous`
-/// lease of this deploy, which is waited for, but is no rival to report.
+/// Claims the lease, and waits until no other deploy of the same services comes first. Fails if a deploy that was waited for
+/// fails. The node may still list the `previous` lease of this deploy, which is waited for, but not reported as a competitor.
 pub(super) async fn await_turn(
-    leased: &Leased,
+    lease_client: &LeaseClient,
     previous: Option<u64>,
-    progress: &Progress<'_>,
+    progress: &StepProgress<'_>,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
     let mut awaited = BTreeSet::new();
     loop {
-        let response = leased.send(LeaseAction::Claim).await.map_err(|error| session.call_failure(&error))?;
-        for rival in &response.rivals {
-            let lease = rival.lease.unwrap_or_default();
+        let response =
+            lease_client.send(LeaseAction::Claim).await.map_err(|error| session.call_failure(&error))?;
+        for competitor in &response.rivals {
+            let lease = competitor.lease.unwrap_or_default();
             if previous == Some(lease.id) {
                 continue;
             }
-            let node = printable(&rival.node_id);
+            let node = printable(&competitor.node_id);
             if lease.phase() != LeasePhase::Failed {
                 if awaited.is_empty() {
-                    progress.begin(Phase::Turn, &format!("waiting for the deploy at {node}"));
+                    progress.start_phase(Phase::Turn, &format!("waiting for the deploy at {node}"));
                 }
                 awaited.insert(lease.id);
             } else if awaited.contains(&lease.id) {
@@ -53,25 +54,26 @@ pub(super) async fn await_turn(
     }
 }
 
-/// Runs beside the step. A failed renewal changes nothing, since the next phase finds out whether the lease still holds.
-pub(super) async fn renew(leased: &Leased, progress: &Progress<'_>) -> ! {
+/// Renews the lease while the step runs. A failed renewal is ignored, since the next phase finds out whether the lease still
+/// holds.
+pub(super) async fn renew(lease_client: &LeaseClient, progress: &StepProgress<'_>) -> ! {
     loop {
         sleep(RENEWAL_INTERVAL).await;
-        if let Ok(Ok(response)) = timeout(RENEWAL_TIMEOUT, leased.send_once(LeaseAction::Renew)).await
+        if let Ok(Ok(response)) = timeout(RENEWAL_TIMEOUT, lease_client.send_once(LeaseAction::Renew)).await
             && response.is_new
         {
-            note_lapse(progress);
+            warn_of_lapse(progress);
         }
     }
 }
 
-pub(super) fn note_lapse(progress: &Progress<'_>) {
-    progress.note(
+pub(super) fn warn_of_lapse(progress: &StepProgress<'_>) {
+    progress.print(
         "warning: the lease had ended, so its instances may have had calls meanwhile; it is taken again",
     );
 }
 
 /// Ends the lease with `action`. Returns whether the node has confirmed that.
-pub(super) async fn end(leased: &Leased, action: LeaseAction) -> bool {
-    matches!(timeout(END_TIMEOUT, leased.send(action)).await, Ok(Ok(_)))
+pub(super) async fn end(lease_client: &LeaseClient, action: LeaseAction) -> bool {
+    matches!(timeout(END_TIMEOUT, lease_client.send(action)).await, Ok(Ok(_)))
 }

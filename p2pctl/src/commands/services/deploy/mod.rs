@@ -3,13 +3,14 @@
 //! | file | contents |
 //! |---|---|
 //! | `mod` | the flags, and the checks before anything changes |
-//! | [`fleet`] | the steps: the hosts and instances to deploy, and those that are left out |
+//! | [`fleet`] | the steps: the hosts and instances to deploy, and the hosts that are left out |
 //! | [`routing`] | whether calls have somewhere to go without a step, and whether the steps before it still serve |
 //! | [`rollout`] | the order of a step's checks and phases |
 //! | [`lease`] | a step's lease: its turn among other deploys, its renewal and its end |
 //! | [`restart`] | the phases of one step |
 //! | [`probation`] | the period of `--min-healthy` |
 //! | [`command`] [`input`] [`descendants`] | the user's command, its standard input, and the processes that it starts |
+//! | [`unserved`] | the count of the calls that found no instance during the deploy |
 //! | [`plan`] [`progress`] [`report`] | the output before, during and after the steps |
 
 mod command;
@@ -32,15 +33,15 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use fleet::{Fleet, Step};
+use fleet::{DeployStep, Fleet};
 use p2p_config::{InstanceName, parse_duration};
 use p2p_types::{NodeId, ServiceName};
-use report::Report;
+use report::DeployReport;
 use restart::count_of_calls;
 use rollout::Rollout;
 use routing::Routing;
 use std::time::Duration;
-use unserved::Unserved;
+use unserved::UnservedCalls;
 
 /// Runs a rolling deploy: drains each host, runs your command, and waits until the instances are healthy
 ///
@@ -84,7 +85,7 @@ pub(crate) struct DeployArgs {
     #[arg(long, value_name = "NAME")]
     instance: Option<InstanceName>,
     /// How long a restarted instance may take to become healthy, including a reboot of its host
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = positive)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_wait)]
     wait: Duration,
     /// How long a restarted instance must stay healthy before the deploy goes on. Choose more than a bad
     /// release takes to crash. 0 turns this off, and also ignores failing calls
@@ -92,7 +93,7 @@ pub(crate) struct DeployArgs {
     min_healthy: Duration,
     /// Stop the command and its descendants, and fail the deploy, if the command runs longer than this. By
     /// default, there is no limit
-    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    #[arg(long, value_name = "TIME", value_parser = parse_command_timeout)]
     command_timeout: Option<Duration>,
     /// How long to wait for calls in flight before open streams are closed. By default 30s, or 5s if new
     /// calls are queued in the meantime
@@ -109,16 +110,16 @@ pub(crate) struct DeployArgs {
     command: Vec<String>,
 }
 
-fn positive(text: &str) -> Result<Duration, String> {
-    let duration = parse_duration(text).map_err(|why| why.to_string())?;
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text).map_err(|reason| reason.to_string())?;
     if duration.is_zero() {
         return Err("a deploy must see each host healthy before it drains the next".to_owned());
     }
     Ok(duration)
 }
 
-fn time_limit(text: &str) -> Result<Duration, String> {
-    let duration = parse_duration(text).map_err(|why| why.to_string())?;
+fn parse_command_timeout(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text).map_err(|reason| reason.to_string())?;
     if duration.is_zero() {
         return Err("for no limit, leave out the option".to_owned());
     }
@@ -143,10 +144,10 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
     routing.check_all(&fleet.steps).await.map_err(unchanged)?;
     rollout::check_token(args, Duration::ZERO, session).map_err(unchanged)?;
 
-    let mut report = Report::new(&fleet);
+    let mut report = DeployReport::new(&fleet);
     let mut result = Ok(());
     if !args.dry_run {
-        let unserved = Unserved::begin(&fleet.connection, &args.names).await;
+        let unserved = UnservedCalls::start(&fleet.connection, &args.names).await;
         result = Rollout::run(args, routing, &mut report).await;
         report.unserved_calls = unserved.count().await;
     }
@@ -165,16 +166,16 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
 }
 
 /// Checks that there are steps, that `command` can tell them apart, and that its program exists.
-fn check_command(command: &[String], steps: &[Step]) -> Result<(), Failure> {
+fn check_command(command: &[String], steps: &[DeployStep]) -> Result<(), Failure> {
     let Some(first) = steps.first() else { return Err(Failure::other("no host is left to deploy")) };
     let has_several_hosts = steps.iter().any(|step| step.node() != first.node());
-    if has_several_hosts && !command::names_its_host(command) {
+    if has_several_hosts && !command::has_node_placeholder(command) {
         let text = "the command has no {node}, so it would do the same for every host";
         return Err(Failure::usage(text).hint("Write it as in `-- ssh {node} systemctl restart shop-api`."));
     }
     for step in steps {
-        let words = command::words_for(command, &step.id)?;
-        command::check_program(&words[0])?;
+        let argv = command::argv_for(command, &step.id)?;
+        command::check_program(&argv[0])?;
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! The plan that a deploy prints before it changes anything, with what the deploy will not be able to notice.
+//! The plan that a deploy prints before it changes anything, with a warning about weak health checks.
 
-use super::fleet::{Instance, LeftOut, Step};
+use super::fleet::{DeployStep, Instance, LeftOut};
 use crate::output::{Output, printable};
 
 /// How many steps a warning names.
 const NAMED_MAX: usize = 3;
 
-pub(super) fn print(steps: &[Step], output: &Output) {
+pub(super) fn print(steps: &[DeployStep], output: &Output) {
     let mut lines = vec!["Plan:".to_owned()];
     for (index, step) in steps.iter().enumerate() {
         let remark = if step.serves() { "" } else { " (not serving, or its calls fail)" };
@@ -37,7 +37,7 @@ fn has_weak_check(instance: &Instance) -> bool {
 }
 
 /// Names the steps that have an instance with a weak check, if there are any.
-fn steps_with_weak_check(steps: &[Step]) -> Option<String> {
+fn steps_with_weak_check(steps: &[DeployStep]) -> Option<String> {
     let steps = steps.iter().filter(|step| step.instances.iter().any(has_weak_check));
     let mut names: Vec<String> = steps.map(|step| step.id.to_string()).collect();
     if names.len() > NAMED_MAX {

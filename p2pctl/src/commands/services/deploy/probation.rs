@@ -2,7 +2,7 @@
 
 use crate::{
     commands::services::{
-        state::{Leased, POLL_INTERVAL, Watched, serving::obstacle},
+        state::{LeaseClient, POLL_INTERVAL, WatchedServices, serving::unready_reason},
         with_instance,
     },
     error::Failure,
@@ -13,64 +13,64 @@ use p2p_proto::v1::{CallCounts, LeaseAction, ServiceInfo, ServiceState, Upstream
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// So many failed calls are evidence. Entry nodes eject an instance after about five errors, so a bad release may never get
-/// more.
-const FEW_CALLS: u64 = 3;
-/// So many calls tell errors during a warm-up from a bad release.
-const MANY_CALLS: u64 = 10;
+/// The number of failed calls that is evidence of a bad release. Entry nodes eject an instance after about five errors, so a bad
+/// release may never get more calls.
+const FAILED_CALLS_MIN: u64 = 3;
+/// The number of calls that distinguishes errors during a warm-up from a bad release.
+const CONCLUSIVE_CALLS: u64 = 10;
 /// How much longer an instance is watched while most of its few calls have failed. From its first error, the balancer gives it
 /// only one in twelve of its calls.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node may be out of reach before its instances count as failed.
+/// How long a node may be unreachable before its instances are considered failed.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the result of a check, beyond the check's own timeout.
 const CHECK_SLACK: Duration = Duration::from_secs(6);
 /// How many other providers of a service are asked whether their calls succeed.
-pub(super) const OTHERS_MAX: usize = 4;
+pub(super) const OTHER_PROVIDERS_MAX: usize = 4;
 /// A node tolerates one check without a response, so the second one decides.
 const FINAL_CHECKS: usize = 2;
 
 /// Whether the latest calls of an instance have all failed.
 pub(super) fn latest_calls_fail(upstream: &UpstreamInfo) -> bool {
-    upstream.calls.is_some_and(|calls| calls.failed_in_a_row >= FEW_CALLS)
+    upstream.calls.is_some_and(|calls| calls.failed_in_a_row >= FAILED_CALLS_MIN)
 }
 
 /// Whether so many of the `calls` have failed that the release is bad.
 fn are_mostly_failures(calls: CallCounts) -> bool {
-    calls.failed >= FEW_CALLS && calls.failed > calls.ended / 2
+    calls.failed >= FAILED_CALLS_MIN && calls.failed > calls.ended / 2
 }
 
 /// Whether most of the `calls` have failed, but more calls could clear the release.
 fn are_in_doubt(calls: CallCounts) -> bool {
-    let have_all_failed = calls.ended >= FEW_CALLS && calls.failed == calls.ended;
-    calls.failed > calls.ended / 2 && calls.ended < MANY_CALLS && !have_all_failed
+    let have_all_failed = calls.ended >= FAILED_CALLS_MIN && calls.failed == calls.ended;
+    calls.failed > calls.ended / 2 && calls.ended < CONCLUSIVE_CALLS && !have_all_failed
 }
 
-/// Watches instances that have just become healthy for `period`, and then has them checked once more. Calls are
-/// judged only afterwards, so that a few errors while a server warms up do not decide.
+/// Watches instances that have just become healthy for `period`, or longer while their calls are in doubt, and then has them
+/// checked once more. Calls are judged only afterwards, so that a few errors while a server warms up do not decide.
 pub(super) async fn watch(
-    enabled: &mut Watched<'_>,
-    leased: &Leased,
+    enabled: &mut WatchedServices<'_>,
+    lease_client: &LeaseClient,
     period: Duration,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
-    while began.elapsed() < period {
-        sleep(POLL_INTERVAL.min(period.saturating_sub(began.elapsed()))).await;
+    let started_at = Instant::now();
+    while started_at.elapsed() < period {
+        sleep(POLL_INTERVAL.min(period.saturating_sub(started_at.elapsed()))).await;
         refresh(enabled, session).await?;
-        require_health(enabled, began)?;
+        require_health(enabled, started_at)?;
     }
-    let is_in_doubt = |enabled: &Watched<'_>| {
+    let is_in_doubt = |enabled: &WatchedServices<'_>| {
         enabled.upstreams().iter().any(|(upstream, _)| upstream.calls.is_some_and(are_in_doubt))
     };
-    while is_in_doubt(enabled) && began.elapsed() < period + DOUBT_TIMEOUT {
+    while is_in_doubt(enabled) && started_at.elapsed() < period + DOUBT_TIMEOUT {
         sleep(POLL_INTERVAL).await;
         refresh(enabled, session).await?;
-        require_health(enabled, began)?;
+        require_health(enabled, started_at)?;
     }
     for _ in 0..FINAL_CHECKS {
-        check_again(enabled, leased, session).await?;
-        require_health(enabled, began)?;
+        check_again(enabled, lease_client, session).await?;
+        require_health(enabled, started_at)?;
         if !enabled.upstreams().iter().any(|(upstream, _)| upstream.missed_check) {
             break;
         }
@@ -80,14 +80,14 @@ pub(super) async fn watch(
 
 /// Has the node check the instances now, and waits for the results.
 async fn check_again(
-    enabled: &mut Watched<'_>,
-    leased: &Leased,
+    enabled: &mut WatchedServices<'_>,
+    lease_client: &LeaseClient,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
-    session.response(leased.send(LeaseAction::Check)).await?;
+    let started_at = Instant::now();
+    session.response(lease_client.send(LeaseAction::Check)).await?;
     refresh(enabled, session).await?;
-    while enabled.upstreams().iter().any(|(upstream, _)| awaits_check(upstream, began.elapsed())) {
+    while enabled.upstreams().iter().any(|(upstream, _)| awaits_check(upstream, started_at.elapsed())) {
         sleep(POLL_INTERVAL).await;
         refresh(enabled, session).await?;
     }
@@ -100,11 +100,12 @@ fn awaits_check(upstream: &UpstreamInfo, waited: Duration) -> bool {
     !upstream.checked && waited < check_time
 }
 
-async fn refresh(enabled: &mut Watched<'_>, session: &Session<'_>) -> Result<(), Failure> {
-    let began = Instant::now();
+/// Refreshes `enabled`, and retries a transient error for [`UNREACHABLE_TIMEOUT`].
+async fn refresh(enabled: &mut WatchedServices<'_>, session: &Session<'_>) -> Result<(), Failure> {
+    let started_at = Instant::now();
     loop {
         match enabled.refresh().await {
-            Err(error) if may_pass(&error) && began.elapsed() < UNREACHABLE_TIMEOUT => {
+            Err(error) if may_pass(&error) && started_at.elapsed() < UNREACHABLE_TIMEOUT => {
                 sleep(POLL_INTERVAL).await
             }
             result => return result.map_err(|error| session.call_failure(&error)),
@@ -112,15 +113,16 @@ async fn refresh(enabled: &mut Watched<'_>, session: &Session<'_>) -> Result<(),
     }
 }
 
-/// Fails if an instance is no longer ready. All were when the period `began`.
-fn require_health(enabled: &Watched<'_>, began: Instant) -> Result<(), Failure> {
-    if let Some(target) = enabled.missing() {
+/// Fails if an instance is no longer ready. All instances were ready at `started_at`.
+fn require_health(enabled: &WatchedServices<'_>, started_at: Instant) -> Result<(), Failure> {
+    if let Some(target) = enabled.missing_target() {
         return Err(Failure::other(format!("{target} was deregistered in the meantime")));
     }
     for (upstream, service) in enabled.upstreams() {
-        if let Some(obstacle) = obstacle(upstream, service) {
+        if let Some(reason) = unready_reason(upstream, service) {
             let name = with_instance(&service.name, &upstream.instance);
-            let text = format!("{name} was healthy, but failed within {:.1?}: {obstacle}", began.elapsed());
+            let text =
+                format!("{name} was healthy, but failed within {:.1?}: {reason}", started_at.elapsed());
             return Err(Failure::other(printable(&text)));
         }
     }
@@ -128,7 +130,7 @@ fn require_health(enabled: &Watched<'_>, began: Instant) -> Result<(), Failure> 
 }
 
 /// Fails if the calls of an instance have mostly failed, or get no response.
-pub(super) fn require_successful_calls(enabled: &Watched<'_>) -> Result<(), Failure> {
+pub(super) fn require_successful_calls(enabled: &WatchedServices<'_>) -> Result<(), Failure> {
     for (upstream, service) in enabled.upstreams() {
         let calls = upstream.calls.unwrap_or_default();
         let symptom = if are_mostly_failures(calls) {
@@ -147,28 +149,29 @@ pub(super) fn require_successful_calls(enabled: &Watched<'_>) -> Result<(), Fail
 
 /// Whether each service of the `watched` instances has another instance whose latest calls have succeeded. If all fail, the
 /// cause may be a database, and a lasting drain would only add to the outage.
-pub(super) async fn do_others_succeed(watched: &Watched<'_>, leased: &Leased) -> bool {
+pub(super) async fn do_others_succeed(watched: &WatchedServices<'_>, lease_client: &LeaseClient) -> bool {
     let upstreams = watched.upstreams();
     for (_, service) in &upstreams {
         let is_watched = |other: &UpstreamInfo| upstreams.iter().any(|(own, _)| *own == other);
         let succeeds_here = service.upstreams.iter().any(|other| !is_watched(other) && succeeds(other));
-        if !succeeds_here && !succeeds_elsewhere(service, leased).await {
+        if !succeeds_here && !succeeds_elsewhere(service, lease_client).await {
             return false;
         }
     }
     true
 }
 
-async fn succeeds_elsewhere(service: &ServiceInfo, leased: &Leased) -> bool {
+/// Whether the calls of `service` succeed at another node. Asks at most [`OTHER_PROVIDERS_MAX`] nodes.
+async fn succeeds_elsewhere(service: &ServiceInfo, lease_client: &LeaseClient) -> bool {
     let mut nodes = Vec::new();
     for provider in &service.providers {
-        if provider.node_id != leased.node.as_str() && provider.state() == ServiceState::Serving {
+        if provider.node_id != lease_client.node.as_str() && provider.state() == ServiceState::Serving {
             nodes.push(provider.node_id.as_str());
         }
     }
     nodes.dedup();
-    for node in nodes.into_iter().take(OTHERS_MAX) {
-        let Ok(services) = leased.connection.list_services_at(node).await else { continue };
+    for node in nodes.into_iter().take(OTHER_PROVIDERS_MAX) {
+        let Ok(services) = lease_client.connection.list_services_at(node).await else { continue };
         let Some(listed) = services.iter().find(|listed| listed.name == service.name) else { continue };
         if listed.upstreams.iter().any(succeeds) {
             return true;
@@ -177,7 +180,7 @@ async fn succeeds_elsewhere(service: &ServiceInfo, leased: &Leased) -> bool {
     false
 }
 
-/// Whether `upstream` gets calls, and the latest has succeeded.
+/// Whether `upstream` gets calls, and its latest call has succeeded.
 pub(super) fn succeeds(upstream: &UpstreamInfo) -> bool {
     let calls = upstream.calls.unwrap_or_default();
     let gets_calls = upstream.state() == ServiceState::Serving && upstream.healthy && !upstream.hangs;

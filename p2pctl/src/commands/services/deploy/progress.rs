@@ -9,8 +9,8 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// The pause between the lines of a long phase.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between the progress lines of a long phase.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -43,26 +43,26 @@ impl Phase {
     }
 }
 
-pub(super) struct Progress<'a> {
+pub(super) struct StepProgress<'a> {
     step: &'a StepId,
     output: &'a Output,
-    /// The phases so far, each with its beginning.
+    /// The phases so far, each with its start time.
     phases: RefCell<Vec<(Phase, Instant)>>,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> StepProgress<'a> {
     pub(super) fn new(step: &'a StepId, output: &'a Output) -> Self {
         Self { step, output, phases: RefCell::default() }
     }
 
-    pub(super) fn note(&self, text: &str) {
+    pub(super) fn print(&self, text: &str) {
         self.output.note(&printable(&format!("{}: {text}", self.step)));
     }
 
-    /// Begins `phase`, and prints `text`.
-    pub(super) fn begin(&self, phase: Phase, text: &str) {
+    /// Starts `phase`, and prints `text`.
+    pub(super) fn start_phase(&self, phase: Phase, text: &str) {
         self.phases.borrow_mut().push((phase, Instant::now()));
-        self.note(text);
+        self.print(text);
     }
 
     /// Prints the `result` of the step, with its duration and that of each phase.
@@ -73,12 +73,13 @@ impl<'a> Progress<'a> {
         let mut end = Instant::now();
         let mut total = Duration::ZERO;
         let mut parts = Vec::new();
-        for (phase, began) in self.phases.borrow().iter().rev() {
-            parts.insert(0, format!("{} {:.1}s", phase.label(), (end - *began).as_secs_f64()));
-            total += end - *began;
-            end = *began;
+        // Backwards, because each phase ends where the next one starts.
+        for (phase, started_at) in self.phases.borrow().iter().rev() {
+            parts.insert(0, format!("{} {:.1}s", phase.label(), (end - *started_at).as_secs_f64()));
+            total += end - *started_at;
+            end = *started_at;
         }
-        self.note(&format!("{result} after {:.1}s ({})", total.as_secs_f64(), parts.join(", ")));
+        self.print(&format!("{result} after {:.1}s ({})", total.as_secs_f64(), parts.join(", ")));
     }
 
     pub(super) fn has_drained(&self) -> bool {
@@ -89,7 +90,7 @@ impl<'a> Progress<'a> {
         self.phases.borrow().last().copied()
     }
 
-    /// Runs beside the step, so that it is never silent for long.
+    /// Prints progress lines and warnings while the step runs, so that the step is never silent for long.
     pub(super) async fn report(&self, new_calls: NewCalls) -> ! {
         let (never, ()) = tokio::join!(self.report_long_phases(), self.report_failing_calls(new_calls));
         never
@@ -97,11 +98,11 @@ impl<'a> Progress<'a> {
 
     async fn report_long_phases(&self) -> ! {
         loop {
-            sleep(INTERVAL).await;
-            if let Some((phase, began)) = self.current()
-                && began.elapsed() >= INTERVAL / 2
+            sleep(REPORT_INTERVAL).await;
+            if let Some((phase, started_at)) = self.current()
+                && started_at.elapsed() >= REPORT_INTERVAL / 2
             {
-                self.note(&format!("still {} ({}s)", phase.activity(), began.elapsed().as_secs()));
+                self.print(&format!("still {} ({}s)", phase.activity(), started_at.elapsed().as_secs()));
             }
         }
     }
@@ -109,12 +110,12 @@ impl<'a> Progress<'a> {
     async fn report_failing_calls(&self, new_calls: NewCalls) {
         match new_calls {
             NewCalls::GoElsewhere => {}
-            NewCalls::Fail => self.note("warning: new calls fail until it serves again (--allow-outage)"),
+            NewCalls::Fail => self.print("warning: new calls fail until it serves again (--allow-outage)"),
             NewCalls::Wait(queue_timeout) => {
                 sleep(queue_timeout).await;
                 let serves_again = self.current().is_some_and(|(phase, _)| phase == Phase::MinHealthy);
                 if !serves_again {
-                    self.note(&format!(
+                    self.print(&format!(
                         "warning: calls can wait for only {}, so they fail until it serves again",
                         format_duration(queue_timeout)
                     ));

@@ -1,6 +1,6 @@
 //! What a deploy has done to each step.
 
-use super::fleet::{Fleet, LeftOut, Reason, Step, StepId};
+use super::fleet::{DeployStep, Fleet, LeftOut, LeftOutReason, StepId};
 use crate::error::{Exit, Failure};
 use p2p_types::NodeId;
 use serde::Serialize;
@@ -8,7 +8,7 @@ use std::fmt::Display;
 
 /// Each step of the plan is in one of `deployed`, `failed` and `untouched`, unless it was left out meanwhile.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct DeployReport {
     /// The hosts whose command has succeeded, in order.
     restarted: Vec<NodeId>,
     /// The steps that run the new release, and have passed all checks.
@@ -22,7 +22,7 @@ pub(super) struct Report {
     pub(super) unserved_calls: Option<u64>,
 }
 
-impl Report {
+impl DeployReport {
     pub(super) fn new(fleet: &Fleet) -> Self {
         Self {
             restarted: Vec::new(),
@@ -35,12 +35,12 @@ impl Report {
     }
 
     /// Adds `steps` that have arrived after the plan was made. A host that was left out may be among them.
-    pub(super) fn add_steps(&mut self, steps: &[Step]) {
+    pub(super) fn add_steps(&mut self, steps: &[DeployStep]) {
         self.left_out.retain(|host| !steps.iter().any(|step| *step.node() == host.node_id));
         self.untouched.extend(steps.iter().map(|step| step.id.clone()));
     }
 
-    /// Counts `step` as failed, which it is from the start of its command until it has passed all checks.
+    /// Lists `step` as failed. A step is listed so from the start of its command until it has passed all checks.
     pub(super) fn mark_failed(&mut self, step: &StepId) {
         self.remove(step);
         self.failed.push(step.clone());
@@ -57,7 +57,7 @@ impl Report {
         self.deployed.push(step.clone());
     }
 
-    pub(super) fn mark_left_out(&mut self, step: &StepId, reason: Reason) {
+    pub(super) fn mark_left_out(&mut self, step: &StepId, reason: LeftOutReason) {
         self.untouched.retain(|other| other != step);
         self.left_out.push(LeftOut { node_id: step.node_id.clone(), reason });
     }
@@ -74,8 +74,10 @@ impl Report {
 
     /// The exit code, if no step has failed.
     pub(super) fn exit(&self) -> Exit {
-        let misses_a_host =
-            self.left_out.iter().any(|host| matches!(host.reason, Reason::Down | Reason::Arrived));
+        let misses_a_host = self
+            .left_out
+            .iter()
+            .any(|host| matches!(host.reason, LeftOutReason::Down | LeftOutReason::Arrived));
         if misses_a_host { Exit::Degraded } else { Exit::Success }
     }
 

@@ -2,16 +2,16 @@
 
 use super::{
     DeployArgs, command,
-    fleet::Step,
-    input::Input,
+    fleet::DeployStep,
+    input::CommandInput,
     lease, probation,
-    progress::{Phase, Progress},
+    progress::{Phase, StepProgress},
     routing::NewCalls,
 };
 use crate::{
     commands::services::{
         Target,
-        state::{Leased, POLL_INTERVAL, QUIET, Watched, serving::until_serving},
+        state::{LeaseClient, POLL_INTERVAL, QUIET_PERIOD, WatchedServices, serving::until_serving},
         with_instance,
     },
     error::Failure,
@@ -31,9 +31,9 @@ const DRAIN_WAIT_WITH_QUEUE: Duration = Duration::from_secs(5);
 
 pub(super) struct Restart<'a> {
     pub(super) args: &'a DeployArgs,
-    pub(super) step: &'a Step,
-    pub(super) leased: &'a Leased,
-    pub(super) progress: &'a Progress<'a>,
+    pub(super) step: &'a DeployStep,
+    pub(super) lease_client: &'a LeaseClient,
+    pub(super) progress: &'a StepProgress<'a>,
     pub(super) session: &'a Session<'a>,
     pub(super) output: &'a Output,
 }
@@ -41,7 +41,7 @@ pub(super) struct Restart<'a> {
 /// A release that has not proved healthy.
 pub(super) struct BadRelease {
     pub(super) failure: Failure,
-    /// Whether its calls fail while those of other instances succeed, so that callers fare better without it.
+    /// Whether the release's calls fail while those of other instances succeed, so that callers fare better if it stays drained.
     pub(super) stays_drained: bool,
 }
 
@@ -51,7 +51,7 @@ impl From<Failure> for BadRelease {
     }
 }
 
-/// Awaits `work`, unless a signal asks to stop first.
+/// Awaits `work`, unless p2pctl gets a stop signal first.
 pub(super) async fn unless_stopped<T>(
     stop: &mut Stop,
     work: impl Future<Output = Result<T, Failure>>,
@@ -66,40 +66,41 @@ pub(super) async fn unless_stopped<T>(
 impl Restart<'_> {
     /// Drains the step's processes, and gives their calls time to end. Returns false if it is no longer the deploy's turn.
     pub(super) async fn drain(&self, new_calls: NewCalls) -> Result<bool, Failure> {
-        let response = self.session.response(self.leased.send(LeaseAction::Drain)).await?;
+        let response = self.session.response(self.lease_client.send(LeaseAction::Drain)).await?;
         if response.phase() != LeasePhase::Draining {
             return Ok(false);
         }
-        self.progress.begin(Phase::Drain, &format!("draining {}", self.step.instance_names()));
+        self.progress.start_phase(Phase::Drain, &format!("draining {}", self.step.instance_names()));
         let wait = self.args.drain_wait.unwrap_or(match new_calls {
             NewCalls::GoElsewhere | NewCalls::Fail => DRAIN_WAIT,
             NewCalls::Wait(_) => DRAIN_WAIT_WITH_QUEUE,
         });
         let targets = self.step.targets().chain(&self.step.shared).cloned().collect();
-        self.end_calls(Watched::of_lease(self.leased, targets, response.services), wait).await?;
+        self.end_calls(WatchedServices::of_lease(self.lease_client, targets, response.services), wait)
+            .await?;
         Ok(true)
     }
 
     /// Gives the calls of the `drained` instances `wait` to finish, and then ends their streams.
-    async fn end_calls(&self, mut drained: Watched<'_>, wait: Duration) -> Result<(), Failure> {
-        if !wait.is_zero() && drained.settles(wait, self.session).await? {
+    async fn end_calls(&self, mut drained: WatchedServices<'_>, wait: Duration) -> Result<(), Failure> {
+        if !wait.is_zero() && drained.wait_until_idle(wait, self.session).await? {
             return Ok(());
         }
-        let ended = self.session.response(self.leased.send(LeaseAction::EndStreams)).await?.ended;
+        let ended = self.session.response(self.lease_client.send(LeaseAction::EndStreams)).await?.ended;
         if ended > 0 {
-            self.progress.note(&format!(
+            self.progress.print(&format!(
                 "ended {ended} of the streams and slow calls of {} after {} (--drain-wait)",
                 self.step.instance_names(),
                 format_duration(wait)
             ));
         }
-        drained.settles(2 * QUIET, self.session).await?;
+        drained.wait_until_idle(2 * QUIET_PERIOD, self.session).await?;
         for (upstream, service) in drained.upstreams() {
             if upstream.in_flight > 0 {
                 let name = with_instance(&service.name, &upstream.instance);
                 let calls = count_of_calls(upstream.in_flight.into());
                 self.progress
-                    .note(&format!("{name} still has {calls} in flight, which the restart may cut off"));
+                    .print(&format!("{name} still has {calls} in flight, which the restart may cut off"));
             }
         }
         Ok(())
@@ -107,69 +108,68 @@ impl Restart<'_> {
 
     /// Renews the lease, and returns whether it has lasted since the drain.
     pub(super) async fn is_still_drained(&self) -> Result<bool, Failure> {
-        let response = self.session.response(self.leased.send(LeaseAction::Renew)).await?;
+        let response = self.session.response(self.lease_client.send(LeaseAction::Renew)).await?;
         self.require_lease(&response)?;
         Ok(response.phase() == LeasePhase::Draining)
     }
 
-    /// Reports a lapse of the lease, and fails if another deploy has used it.
+    /// Warns if the lease has lapsed, and fails if another deploy has taken it meanwhile.
     fn require_lease(&self, response: &LeaseResponse) -> Result<(), Failure> {
         if response.phase() == LeasePhase::Unspecified {
             return Err(Failure::other("the lease has ended, and another deploy has taken it"));
         }
         if response.is_new {
-            lease::note_lapse(self.progress);
+            lease::warn_of_lapse(self.progress);
         }
         Ok(())
     }
 
-    pub(super) fn start_command(&self, input: &Input) -> Result<command::Running, Failure> {
-        let words = command::words_for(&self.args.command, &self.step.id)?;
-        self.progress.begin(Phase::Command, &format!("running {}", command::shown(&words)));
-        command::start(&words, input, self.output)
+    pub(super) fn start_command(&self, input: &CommandInput) -> Result<command::RunningCommand, Failure> {
+        let argv = command::argv_for(&self.args.command, &self.step.id)?;
+        self.progress.start_phase(Phase::Command, &format!("running {}", command::command_line(&argv)));
+        command::start(&argv, input, self.output)
     }
 
     /// Ends the drain after the restart, and waits until the instances have proved healthy. Returns their names.
     pub(super) async fn enable_and_watch(&self) -> Result<Vec<String>, BadRelease> {
-        self.progress.begin(Phase::Start, "waiting until it is healthy");
-        let began = Instant::now();
-        let response = self.end_drain(began).await?;
+        self.progress.start_phase(Phase::Start, "waiting until it is healthy");
+        let started_at = Instant::now();
+        let response = self.end_drain(started_at).await?;
         let targets = self.enabled_targets(&response);
         if targets.is_empty() {
             return Ok(Vec::new());
         }
         let names = targets.iter().map(ToString::to_string).collect();
-        let mut enabled = Watched::of_lease(self.leased, targets, response.services);
-        until_serving(&mut enabled, began, self.args.wait, self.session, self.output).await?;
-        self.note_surprises(&enabled);
+        let mut enabled = WatchedServices::of_lease(self.lease_client, targets, response.services);
+        until_serving(&mut enabled, started_at, self.args.wait, self.session, self.output).await?;
+        self.print_standbys(&enabled);
 
         let period = self.args.min_healthy;
         if period.is_zero() {
             return Ok(names);
         }
         self.progress
-            .begin(Phase::MinHealthy, &format!("healthy; watching it for {}", format_duration(period)));
-        probation::watch(&mut enabled, self.leased, period, self.session).await?;
+            .start_phase(Phase::MinHealthy, &format!("healthy; watching it for {}", format_duration(period)));
+        probation::watch(&mut enabled, self.lease_client, period, self.session).await?;
         if let Err(failure) = probation::require_successful_calls(&enabled) {
-            let stays_drained = probation::do_others_succeed(&enabled, self.leased).await;
+            let stays_drained = probation::do_others_succeed(&enabled, self.lease_client).await;
             return Err(BadRelease { failure, stays_drained });
         }
-        self.note_calls(&enabled);
+        self.print_call_counts(&enabled);
         Ok(names)
     }
 
-    /// Ends the drain. Until `--wait` has passed since it `began`, waits for a node that reboots, and for a service that
-    /// registers again.
-    async fn end_drain(&self, began: Instant) -> Result<LeaseResponse, Failure> {
+    /// Ends the drain. Until `--wait` after `started_at`, waits for a node that reboots, and for a service that registers again.
+    async fn end_drain(&self, started_at: Instant) -> Result<LeaseResponse, Failure> {
         loop {
-            let error = match self.leased.send_once(LeaseAction::Watch).await {
+            let error = match self.lease_client.send_once(LeaseAction::Watch).await {
                 Ok(response) => return self.require_lease(&response).map(|()| response),
                 Err(error) => error,
             };
             if !may_pass(&error) && error.kind() != ErrorKind::NotFound {
                 return Err(self.session.call_failure(&error));
             }
-            if began.elapsed() >= self.args.wait {
+            if started_at.elapsed() >= self.args.wait {
                 let wait = format_duration(self.args.wait);
                 return Err(Failure::timed_out(format!("it is not back after {wait}: {error}")));
             }
@@ -183,7 +183,7 @@ impl Restart<'_> {
         for instance in &self.step.instances {
             let state = instance.target.find_in(&response.services).map(|upstream| upstream.state());
             match state {
-                Some(state) if state != ServiceState::Serving => self.progress.note(&format!(
+                Some(state) if state != ServiceState::Serving => self.progress.print(&format!(
                     "{} was set to {} meanwhile, and stays so; its new release is not watched",
                     instance.name(),
                     state.as_str()
@@ -191,29 +191,29 @@ impl Restart<'_> {
                 Some(_) | None => targets.push(instance.target.clone()),
             }
             if instance.info.state() == ServiceState::Draining && state == Some(ServiceState::Serving) {
-                self.progress.note(&format!("{} was drained before, and is enabled now", instance.name()));
+                self.progress.print(&format!("{} was drained before, and is enabled now", instance.name()));
             }
         }
         targets
     }
 
-    /// Says on how many calls the verdict about each of the `watched` instances rests.
-    fn note_calls(&self, watched: &Watched<'_>) {
+    /// Prints on how many calls the verdict about each of the `watched` instances rests.
+    fn print_call_counts(&self, watched: &WatchedServices<'_>) {
         for (upstream, service) in watched.upstreams() {
             let Some(calls) = upstream.calls else { continue };
             let name = with_instance(&service.name, &upstream.instance);
             let ended = count_of_calls(calls.ended);
-            self.progress.note(&format!("{name} has had {ended}, of which {} failed", calls.failed));
+            self.progress.print(&format!("{name} has had {ended}, of which {} failed", calls.failed));
         }
     }
 
-    /// Says which of the `enabled` instances stand by. A broken server can look like a standby, so the user gets to see its
-    /// response.
-    fn note_surprises(&self, enabled: &Watched<'_>) {
+    /// Prints which of the `enabled` instances are standbys. A broken server can look like a standby, so the line includes the
+    /// response to its health check.
+    fn print_standbys(&self, enabled: &WatchedServices<'_>) {
         for (upstream, service) in enabled.upstreams() {
             if !upstream.healthy {
                 let name = with_instance(&service.name, &upstream.instance);
-                self.progress.note(&format!("{name} stands by, and gets no calls: {}", upstream.problem));
+                self.progress.print(&format!("{name} stands by, and gets no calls: {}", upstream.problem));
             }
         }
     }

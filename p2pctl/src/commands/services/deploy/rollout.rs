@@ -2,16 +2,16 @@
 
 use super::{
     DeployArgs,
-    fleet::{Known, Reason, Step},
-    input::Input,
+    fleet::{DeployStep, KnownInstances, LeftOutReason},
+    input::CommandInput,
     lease,
-    progress::Progress,
-    report::Report,
+    progress::StepProgress,
+    report::DeployReport,
     restart::{DRAIN_WAIT, Restart, unless_stopped},
     routing::{NewCalls, Relapse, Routing},
 };
 use crate::{
-    commands::services::state::{LEASE_TTL, Leased},
+    commands::services::state::{LEASE_TTL, LeaseClient},
     error::{Exit, Failure},
     session::Session,
     signals::Stop,
@@ -20,19 +20,27 @@ use p2p_proto::v1::LeaseAction;
 use p2p_types::unix::{short, unix_now};
 use std::time::{Duration, Instant};
 
+/// How the phases of a step have ended, unless they have failed.
+enum PhasesOutcome {
+    /// `enabled` has the names of the instances that serve the new release.
+    Deployed { enabled: Vec<String> },
+    /// The lease has lapsed before the command, so the step must start again.
+    LeaseLapsed,
+}
+
 /// A deploy in progress.
 pub(super) struct Rollout<'a> {
     args: &'a DeployArgs,
     routing: Routing<'a>,
-    report: &'a mut Report,
+    report: &'a mut DeployReport,
     stop: Stop,
-    input: Input,
-    deployed: Vec<Step>,
+    input: CommandInput,
+    deployed: Vec<DeployStep>,
     /// The instances that a step has dealt with.
-    known: Known,
+    known: KnownInstances,
     slowest_step: Duration,
     /// How the lease of the current step must end.
-    ending: LeaseAction,
+    lease_end_action: LeaseAction,
     /// The id of the latest step's lease.
     latest_lease: Option<u64>,
 }
@@ -41,7 +49,7 @@ impl<'a> Rollout<'a> {
     pub(super) async fn run(
         args: &'a DeployArgs,
         routing: Routing<'a>,
-        report: &'a mut Report,
+        report: &'a mut DeployReport,
     ) -> Result<(), Failure> {
         let steps = &routing.fleet.steps;
         let mut rollout = Self {
@@ -50,11 +58,11 @@ impl<'a> Rollout<'a> {
             report,
             stop: Stop::listen()?,
             // With --all, a host may arrive after the only step.
-            input: Input::new(args.all || steps.len() > 1)?,
+            input: CommandInput::new(args.all || steps.len() > 1)?,
             deployed: Vec::new(),
-            known: Known::default(),
+            known: KnownInstances::default(),
             slowest_step: Duration::ZERO,
-            ending: LeaseAction::Release,
+            lease_end_action: LeaseAction::Release,
             latest_lease: None,
         };
         for planned in steps {
@@ -66,11 +74,11 @@ impl<'a> Rollout<'a> {
         rollout.check_deployed().await
     }
 
-    /// Makes one further round for the hosts and instances that have arrived meanwhile, and lists those that come even later.
+    /// Makes one further round for the hosts and instances that have arrived meanwhile. Even later arrivals are left out.
     async fn deploy_arrivals(&mut self) -> Result<(), Failure> {
         let mut steps = Vec::new();
         for step in self.find_arrivals().await? {
-            if self.can_name(&step) {
+            if self.can_command_select(&step) {
                 steps.push(step);
             }
         }
@@ -85,62 +93,70 @@ impl<'a> Rollout<'a> {
             self.deploy(step).await?;
         }
         for step in self.find_arrivals().await? {
-            self.leave_out(&step, Reason::Arrived);
+            self.leave_out(&step, LeftOutReason::Arrived);
         }
         Ok(())
     }
 
-    async fn find_arrivals(&mut self) -> Result<Vec<Step>, Failure> {
+    async fn find_arrivals(&mut self) -> Result<Vec<DeployStep>, Failure> {
         let Routing { fleet, session, .. } = self.routing;
         unless_stopped(&mut self.stop, session.response(fleet.arrivals(self.args, &self.known))).await
     }
 
-    /// Whether the command would restart something else for `step` than it has for an earlier one.
-    fn can_name(&self, step: &Step) -> bool {
-        let names_host = super::command::names_its_host(&self.args.command);
+    /// Whether the command's placeholders distinguish `step` from every planned step. Otherwise the command would restart a
+    /// planned step again.
+    fn can_command_select(&self, step: &DeployStep) -> bool {
+        let names_host = super::command::has_node_placeholder(&self.args.command);
         let is_ambiguous =
-            |earlier: &Step| earlier.id == step.id || (!names_host && earlier.node() != step.node());
+            |earlier: &DeployStep| earlier.id == step.id || (!names_host && earlier.node() != step.node());
         !self.routing.fleet.steps.iter().any(is_ambiguous)
     }
 
-    fn leave_out(&mut self, step: &Step, reason: Reason) {
+    fn leave_out(&mut self, step: &DeployStep, reason: LeftOutReason) {
         self.routing.output.note(&format!("{} is left out: {}", step.id, reason.text()));
         self.report.mark_left_out(&step.id, reason);
     }
 
     /// Runs the `planned` step under a lease, and ends that lease.
-    async fn deploy(&mut self, planned: &Step) -> Result<(), Failure> {
+    async fn deploy(&mut self, planned: &DeployStep) -> Result<(), Failure> {
         let Routing { fleet, session, output, .. } = self.routing;
         self.known.add(planned);
-        let leased = fleet.lease_for(planned);
-        let progress = Progress::new(&planned.id, output);
-        self.ending = LeaseAction::Release;
+        let lease_client = fleet.lease_for(planned);
+        let progress = StepProgress::new(&planned.id, output);
+        self.lease_end_action = LeaseAction::Release;
 
-        let previous = self.latest_lease.replace(leased.id());
-        let turn = lease::await_turn(&leased, previous, &progress, session);
+        let previous = self.latest_lease.replace(lease_client.id());
+        let turn = lease::await_turn(&lease_client, previous, &progress, session);
         let mut result = unless_stopped(&mut self.stop, turn).await;
         let is_unreachable = result.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable);
         if is_unreachable && self.args.all && fleet.is_gone(planned.node()).await {
-            self.leave_out(planned, Reason::Gone);
+            self.leave_out(planned, LeftOutReason::Gone);
             return Ok(());
         }
         if result.is_ok() {
             result = tokio::select! {
                 biased;
-                result = self.restart(planned, &leased, &progress) => result,
-                never = lease::renew(&leased, &progress) => match never {},
+                result = self.restart(planned, &lease_client, &progress) => result,
+                never = lease::renew(&lease_client, &progress) => match never {},
             };
         }
-        let is_ended = lease::end(&leased, self.ending).await;
+        let has_lease_ended = lease::end(&lease_client, self.lease_end_action).await;
         progress.end(if result.is_ok() { "ready" } else { "stopped" });
-        result.map_err(|failure| self.explain_state(planned, progress.has_drained(), is_ended, failure))
+        result
+            .map_err(|failure| self.explain_state(planned, progress.has_drained(), has_lease_ended, failure))
     }
 
     /// `failure`, with what becomes of the instances of `step`.
-    fn explain_state(&self, step: &Step, has_drained: bool, is_ended: bool, failure: Failure) -> Failure {
+    fn explain_state(
+        &self,
+        step: &DeployStep,
+        has_drained: bool,
+        has_lease_ended: bool,
+        failure: Failure,
+    ) -> Failure {
         let id = &step.id;
-        if self.ending == LeaseAction::FailAndDrain {
-            let state = if is_ended { "stays drained" } else { "could not be drained for good" };
+        if self.lease_end_action == LeaseAction::FailAndDrain {
+            let state = if has_lease_ended { "stays drained" } else { "could not be drained for good" };
             let mut failure =
                 failure.line(&format!("{id} {state}, while other instances serve. Your next deploy enables it. To keep this release instead:"));
             for instance in &step.instances {
@@ -152,7 +168,7 @@ impl<'a> Rollout<'a> {
         if !has_drained {
             return failure;
         }
-        if is_ended {
+        if has_lease_ended {
             return failure.line(&format!("This deploy no longer drains {id}."));
         }
         failure.line(&format!(
@@ -164,18 +180,18 @@ impl<'a> Rollout<'a> {
     /// Checks that the `planned` step is safe now, and runs its phases.
     async fn restart(
         &mut self,
-        planned: &Step,
-        leased: &Leased,
-        progress: &Progress<'_>,
+        planned: &DeployStep,
+        lease_client: &LeaseClient,
+        progress: &StepProgress<'_>,
     ) -> Result<(), Failure> {
         let Routing { fleet, session, output, .. } = self.routing;
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             // An admin may have disabled an instance since the plan was made.
             let step = unless_stopped(&mut self.stop, session.response(fleet.poll_again(planned))).await?;
             self.known.add(&step);
             if step.instances.is_empty() {
-                self.leave_out(&step, Reason::Disabled);
+                self.leave_out(&step, LeftOutReason::Disabled);
                 return Ok(());
             }
             self.input.check()?;
@@ -183,55 +199,57 @@ impl<'a> Rollout<'a> {
             let new_calls = unless_stopped(&mut self.stop, self.routing.check_now(&step)).await?;
             check_token(self.args, 2 * self.slowest_step, session)?;
 
-            let restart = Restart { args: self.args, step: &step, leased, progress, session, output };
-            let phases = tokio::select! {
+            let restart = Restart { args: self.args, step: &step, lease_client, progress, session, output };
+            let outcome = tokio::select! {
                 biased;
                 result = self.run_phases(&restart, new_calls) => result?,
                 never = progress.report(new_calls) => match never {},
             };
-            if let Some(enabled) = phases {
-                self.slowest_step = self.slowest_step.max(began.elapsed());
+            if let PhasesOutcome::Deployed { enabled } = outcome {
+                self.slowest_step = self.slowest_step.max(started_at.elapsed());
                 self.report.mark_deployed(&step.id);
                 self.deployed.push(step.with_only(&enabled));
                 return Ok(());
             }
-            unless_stopped(&mut self.stop, lease::await_turn(leased, None, progress, session)).await?;
+            unless_stopped(&mut self.stop, lease::await_turn(lease_client, None, progress, session)).await?;
         }
     }
 
-    /// Returns the names of the instances that serve the new release; `None` if the lease has lapsed before the command, so that
-    /// the step must begin again.
+    /// Drains the step, runs the command, and watches the new release.
     async fn run_phases(
         &mut self,
         restart: &Restart<'_>,
         new_calls: NewCalls,
-    ) -> Result<Option<Vec<String>>, Failure> {
+    ) -> Result<PhasesOutcome, Failure> {
         let id = &restart.step.id;
         if !unless_stopped(&mut self.stop, restart.drain(new_calls)).await? {
-            return Ok(None);
+            return Ok(PhasesOutcome::LeaseLapsed);
         }
         // A drain can take long, and this step may now have the last server that works.
         self.check_deployed().await?;
         if !unless_stopped(&mut self.stop, restart.is_still_drained()).await? {
-            return Ok(None);
+            return Ok(PhasesOutcome::LeaseLapsed);
         }
         let command = restart.start_command(&self.input)?;
         self.report.mark_failed(id);
         // Whatever stops the step from here on leaves a release unchecked, which must stop the deploys that wait.
-        self.ending = LeaseAction::Fail;
+        self.lease_end_action = LeaseAction::Fail;
         command.finish(&mut self.input, self.args.command_timeout, &mut self.stop).await?;
         self.report.mark_restarted(id);
 
         match unless_stopped(&mut self.stop, async { Ok(restart.enable_and_watch().await) }).await? {
             Ok(enabled) => {
-                self.ending = LeaseAction::Release;
-                Ok(Some(enabled))
+                self.lease_end_action = LeaseAction::Release;
+                Ok(PhasesOutcome::Deployed { enabled })
             }
-            Err(bad) => {
-                if bad.stays_drained {
-                    self.ending = LeaseAction::FailAndDrain;
+            Err(bad_release) => {
+                if bad_release.stays_drained {
+                    self.lease_end_action = LeaseAction::FailAndDrain;
                 }
-                Err(Failure { message: format!("on {id}, {}", bad.failure.message), ..bad.failure })
+                Err(Failure {
+                    message: format!("on {id}, {}", bad_release.failure.message),
+                    ..bad_release.failure
+                })
             }
         }
     }
@@ -247,8 +265,8 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// Fails if the caller's token may end during a step, whose lease could then not be renewed. A step may take all its timeouts,
-/// or as long as is `expected` from earlier ones.
+/// Fails if the caller's token may expire during a step, whose lease could then not be renewed. A step may take the sum of its
+/// timeouts, or the time that is `expected` from earlier steps.
 pub(super) fn check_token(
     args: &DeployArgs,
     expected: Duration,
@@ -258,13 +276,13 @@ pub(super) fn check_token(
     let timeouts =
         args.drain_wait.unwrap_or(DRAIN_WAIT) + args.command_timeout.unwrap_or_default() + args.wait;
     let needed = timeouts.max(expected).as_secs();
-    let left = u64::try_from(lifetime.end.saturating_sub(unix_now())).unwrap_or(0);
-    if left >= needed {
+    let remaining = u64::try_from(lifetime.end.saturating_sub(unix_now())).unwrap_or(0);
+    if remaining >= needed {
         return Ok(());
     }
     let text = format!(
         "your token expires in {}, but a step may take {} (--drain-wait, --command-timeout and --wait)",
-        short(left),
+        short(remaining),
         short(needed)
     );
     Err(Failure::denied(text).hint("Use a token with a longer lifetime."))

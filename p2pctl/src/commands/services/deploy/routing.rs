@@ -1,8 +1,8 @@
-//! Whether calls have somewhere to go without a host. The connected node answers, because splits, `providers` and patterns
-//! count, and a deployer may not read the policy.
+//! Whether calls have somewhere to go without a host. The connected node decides that, because it depends on splits, `providers`
+//! and patterns, and a deployer may not read the policy.
 
 use super::{
-    fleet::{Fleet, Step},
+    fleet::{DeployStep, Fleet},
     probation,
 };
 use crate::{
@@ -29,19 +29,19 @@ const NAMED_MAX: usize = 3;
 pub(super) enum NewCalls {
     /// New calls go elsewhere.
     GoElsewhere,
-    /// Some fail, which the user has accepted with `--allow-outage`.
+    /// Some calls fail, which the user has accepted with `--allow-outage`.
     Fail,
-    /// Some wait. This is the shortest time for which one of them can.
+    /// Some calls wait in a queue. The duration is the shortest `queue_timeout` among them.
     Wait(Duration),
 }
 
 /// The node's response for all services of one host.
 struct Forecast {
     failing_methods: Vec<String>,
-    /// The shortest time for which a call can wait, among the methods whose calls would.
+    /// The shortest `queue_timeout` among the methods whose calls would wait.
     queue_timeout: Option<Duration>,
     /// Whether another deploy of the same services is under way, whose drain will end before this step's turn.
-    has_rival: bool,
+    has_competing_deploy: bool,
 }
 
 /// A step that was healthy after its restart, and is no longer.
@@ -64,12 +64,12 @@ pub(super) struct Routing<'a> {
 impl Routing<'_> {
     /// Checks all `steps` before the first is touched, so that a primary does not stop the deploy halfway. Says where calls will
     /// wait.
-    pub(super) async fn check_all(&self, steps: &[Step]) -> Result<(), Failure> {
+    pub(super) async fn check_all(&self, steps: &[DeployStep]) -> Result<(), Failure> {
         for (index, step) in steps.iter().enumerate() {
             let awaits_turn = true;
             let forecast = self.check(step, &steps[..index], awaits_turn).await?;
             if let Some(wait) = forecast.queue_timeout
-                && !forecast.has_rival
+                && !forecast.has_competing_deploy
             {
                 let wait = format_duration(wait);
                 self.output.note(&format!(
@@ -82,7 +82,7 @@ impl Routing<'_> {
     }
 
     /// Checks `step` just before its drain.
-    pub(super) async fn check_now(&self, step: &Step) -> Result<NewCalls, Failure> {
+    pub(super) async fn check_now(&self, step: &DeployStep) -> Result<NewCalls, Failure> {
         let awaits_turn = false;
         let forecast = self.check(step, &[], awaits_turn).await?;
         if self.judges_calls && !self.allows_outage {
@@ -99,17 +99,17 @@ impl Routing<'_> {
 
     /// Fails if the calls of `name` succeed at `step`, and keep failing at all other instances, which may run a bad release that
     /// passes its health check.
-    async fn check_others_work(&self, step: &Step, name: &ServiceName) -> Result<(), Failure> {
+    async fn check_others_work(&self, step: &DeployStep, name: &ServiceName) -> Result<(), Failure> {
         if !step.instances_of(name).any(|instance| probation::succeeds(&instance.info)) {
             return Ok(());
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let others = self.others(step, name).await?;
             if others.is_empty() || !self.do_all_fail(name, &others).await {
                 return Ok(());
             }
-            if began.elapsed() >= SPREAD_TIMEOUT {
+            if started_at.elapsed() >= SPREAD_TIMEOUT {
                 let nodes = first_few(BTreeSet::from_iter(others.iter().map(|other| other.node_id.as_str())));
                 let text = format!(
                     "without {}, {name} would have only instances whose calls fail, at {nodes}",
@@ -123,7 +123,7 @@ impl Routing<'_> {
     }
 
     /// The instances of `name` that serve, except those of `step`.
-    async fn others(&self, step: &Step, name: &ServiceName) -> Result<Vec<ServiceProvider>, Failure> {
+    async fn others(&self, step: &DeployStep, name: &ServiceName) -> Result<Vec<ServiceProvider>, Failure> {
         let services = self.session.response(self.fleet.connection.list_services()).await?;
         let service = services.into_iter().find(|service| service.name == name.as_str());
         let mut others = service.unwrap_or_default().providers;
@@ -135,9 +135,9 @@ impl Routing<'_> {
         Ok(others)
     }
 
-    /// Whether the node of each of these `instances` says that its latest calls fail. Only the first few are asked.
+    /// Whether each of these `instances` is failing its latest calls, according to its node. Only the first few nodes are asked.
     async fn do_all_fail(&self, name: &ServiceName, instances: &[ServiceProvider]) -> bool {
-        for instance in instances.iter().take(probation::OTHERS_MAX) {
+        for instance in instances.iter().take(probation::OTHER_PROVIDERS_MAX) {
             let services =
                 self.fleet.connection.list_services_at(&instance.node_id).await.unwrap_or_default();
             let mut upstreams = services
@@ -153,18 +153,23 @@ impl Routing<'_> {
         true
     }
 
-    /// Fails if calls would fail without `step`. A refusal counts only after [`SPREAD_TIMEOUT`], since the connected
-    /// node may not have heard yet that this deploy, or the one before it, has enabled another host. While the step
-    /// `awaits_turn`, the drain of another deploy is no reason to refuse it.
-    async fn check(&self, step: &Step, earlier: &[Step], awaits_turn: bool) -> Result<Forecast, Failure> {
-        let began = Instant::now();
+    /// Fails if calls would fail without `step`. A bad forecast is final only after [`SPREAD_TIMEOUT`], since the connected node
+    /// may not have learnt yet that this deploy, or the deploy before it, has enabled another host. While the step `awaits_turn`,
+    /// the drain of another deploy is no reason to refuse the step.
+    async fn check(
+        &self,
+        step: &DeployStep,
+        earlier: &[DeployStep],
+        awaits_turn: bool,
+    ) -> Result<Forecast, Failure> {
+        let started_at = Instant::now();
         loop {
             let forecast = self.forecast(step, earlier).await?;
-            let is_too_early = awaits_turn && forecast.has_rival;
+            let is_too_early = awaits_turn && forecast.has_competing_deploy;
             if forecast.failing_methods.is_empty() || self.allows_outage || is_too_early {
                 return Ok(forecast);
             }
-            if began.elapsed() >= SPREAD_TIMEOUT {
+            if started_at.elapsed() >= SPREAD_TIMEOUT {
                 return Err(refusal(step, &forecast));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -172,11 +177,11 @@ impl Routing<'_> {
     }
 
     /// Finds one of the `restarted` steps that has stopped serving: its release may crash soon after it starts.
-    pub(super) async fn check_restarted(&self, restarted: &[Step]) -> Result<Option<Relapse>, Failure> {
-        let began = Instant::now();
+    pub(super) async fn check_restarted(&self, restarted: &[DeployStep]) -> Result<Option<Relapse>, Failure> {
+        let started_at = Instant::now();
         loop {
             let relapse = self.find_relapse(restarted).await?;
-            if relapse.is_none() || began.elapsed() >= SPREAD_TIMEOUT {
+            if relapse.is_none() || started_at.elapsed() >= SPREAD_TIMEOUT {
                 return Ok(relapse);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -185,7 +190,7 @@ impl Routing<'_> {
 
     /// The connected node knows the health of all steps. Only a step's own node knows its calls, so only the latest
     /// step is asked for them, which keeps the requests of a deploy linear.
-    async fn find_relapse(&self, restarted: &[Step]) -> Result<Option<Relapse>, Failure> {
+    async fn find_relapse(&self, restarted: &[DeployStep]) -> Result<Option<Relapse>, Failure> {
         let Some(latest) = restarted.last() else { return Ok(None) };
         let services = self.session.response(self.fleet.connection.list_services()).await?;
         if let Some(index) = restarted.iter().position(|step| !step.serves_in(&services)) {
@@ -194,15 +199,15 @@ impl Routing<'_> {
         if !self.judges_calls {
             return Ok(None);
         }
-        let now = self.session.response(self.fleet.poll_again(latest)).await?;
-        if now.instances.iter().any(|instance| probation::latest_calls_fail(&instance.info)) {
+        let current = self.session.response(self.fleet.poll_again(latest)).await?;
+        if current.instances.iter().any(|instance| probation::latest_calls_fail(&instance.info)) {
             return Ok(Some(Relapse { index: restarted.len() - 1, symptom: "its calls fail now" }));
         }
         Ok(None)
     }
 
     /// What a drain of `step` would do once the `earlier` steps are done.
-    async fn forecast(&self, step: &Step, earlier: &[Step]) -> Result<Forecast, Failure> {
+    async fn forecast(&self, step: &DeployStep, earlier: &[DeployStep]) -> Result<Forecast, Failure> {
         let mut responses = Vec::new();
         for name in step.names() {
             responses.push(
@@ -211,12 +216,14 @@ impl Routing<'_> {
                     .await?,
             );
         }
-        // Asked last, so that it knows every deploy whose drain the responses above have seen.
+        // This request comes last, so that its response lists every deploy whose drain has affected the responses above.
         let at_host = self.session.response(self.fleet.lease_for(step).forecast()).await?;
-        let has_rival =
-            at_host.rivals.iter().any(|rival| rival.lease.unwrap_or_default().phase() != LeasePhase::Failed);
+        let has_competing_deploy = at_host
+            .rivals
+            .iter()
+            .any(|competitor| competitor.lease.unwrap_or_default().phase() != LeasePhase::Failed);
         // The host cannot know which instances the earlier steps will bring back.
-        if earlier.iter().all(Step::serves) {
+        if earlier.iter().all(DeployStep::serves) {
             responses.extend(at_host.shared_forecasts);
         }
 
@@ -228,13 +235,17 @@ impl Routing<'_> {
                 queue_timeouts.push(Duration::from_millis(response.queue_timeout_ms));
             }
         }
-        Ok(Forecast { failing_methods, queue_timeout: queue_timeouts.into_iter().min(), has_rival })
+        Ok(Forecast {
+            failing_methods,
+            queue_timeout: queue_timeouts.into_iter().min(),
+            has_competing_deploy,
+        })
     }
 }
 
-/// The request that checks a drain of `name` at `step`. Instances of `earlier` steps that do not serve now, but will
-/// after their restart, count as serving.
-fn request(name: &ServiceName, step: &Step, earlier: &[Step]) -> CheckDrainRequest {
+/// The request that checks a drain of `name` at `step`. Instances of `earlier` steps that do not serve now, but will after their
+/// restart, are assumed to serve.
+fn request(name: &ServiceName, step: &DeployStep, earlier: &[DeployStep]) -> CheckDrainRequest {
     let drained = step.instances_of(name).map(|instance| step.id_of(instance)).collect();
     let mut restored = Vec::new();
     for other in earlier {
@@ -247,8 +258,8 @@ fn request(name: &ServiceName, step: &Step, earlier: &[Step]) -> CheckDrainReque
     CheckDrainRequest { name: name.to_string(), drained, restored }
 }
 
-fn refusal(step: &Step, forecast: &Forecast) -> Failure {
-    let mut named = without_instance(&forecast.failing_methods);
+fn refusal(step: &DeployStep, forecast: &Forecast) -> Failure {
+    let mut named = failing_names(&forecast.failing_methods);
     if named.len() > NAMED_MAX {
         let more = named.split_off(NAMED_MAX).len();
         named.push(format!("{more} more"));
@@ -266,7 +277,7 @@ fn refusal(step: &Step, forecast: &Forecast) -> Failure {
 }
 
 /// Names each service of the failing `methods`, or its method if only one fails.
-fn without_instance(methods: &[String]) -> Vec<String> {
+fn failing_names(methods: &[String]) -> Vec<String> {
     let mut by_service: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for method in methods {
         let service = method.split('/').next().unwrap_or(method);
@@ -282,7 +293,7 @@ fn without_instance(methods: &[String]) -> Vec<String> {
     named
 }
 
-/// `shop.Stock/*` or `shop.*` for the example that stands for the methods without a schema.
+/// Turns the placeholder that the node uses for methods without a schema (`unlisted`) into `shop.Stock/*` or `shop.*`.
 fn as_glob(method: &str) -> String {
     if let Some(package) = method.strip_suffix(".unlisted/unlisted") {
         return format!("{package}.*");

@@ -7,26 +7,26 @@ use p2p_types::ServiceName;
 use std::{collections::BTreeSet, time::Instant};
 
 /// The services of a deploy, and its start. The nodes remember when calls have failed, so they are asked only at the end.
-pub(super) struct Unserved {
+pub(super) struct UnservedCalls {
     connection: Connection,
     names: BTreeSet<ServiceName>,
-    began: Instant,
+    started_at: Instant,
 }
 
-impl Unserved {
-    pub(super) async fn begin(connection: &Connection, names: &[ServiceName]) -> Unserved {
-        Self { connection: connection.clone(), names: without_overlap(names), began: Instant::now() }
+impl UnservedCalls {
+    pub(super) async fn start(connection: &Connection, names: &[ServiceName]) -> UnservedCalls {
+        Self { connection: connection.clone(), names: without_overlap(names), started_at: Instant::now() }
     }
 
-    /// The calls that have failed for want of an instance since [`Self::begin`], at any entry node. If some node has not told, that
-    /// is a lower bound, and `None` in place of zero.
+    /// The calls that have failed for lack of an instance since [`Self::start`], at any entry node. If some node has not
+    /// responded, the number is a lower bound, and zero becomes `None`.
     pub(super) async fn count(&self) -> Option<u64> {
-        let responses = join_all(self.names.iter().map(|name| self.ask(name))).await;
+        let responses = join_all(self.names.iter().map(|name| self.count_for(name))).await;
         total(&responses)
     }
 
-    async fn ask(&self, name: &ServiceName) -> CountUnservedResponse {
-        let within_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    async fn count_for(&self, name: &ServiceName) -> CountUnservedResponse {
+        let within_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let request = CountUnservedRequest { name: name.to_string(), within_ms };
         // The count is an extra, whose failure must not fail the deploy.
         self.connection
@@ -36,15 +36,15 @@ impl Unserved {
     }
 }
 
-/// Leaves out the names that a pattern among them includes, whose calls would count twice.
+/// Leaves out each name that a pattern in `names` includes, since its calls would be counted twice.
 fn without_overlap(names: &[ServiceName]) -> BTreeSet<ServiceName> {
-    let mut kept = BTreeSet::new();
+    let mut distinct = BTreeSet::new();
     for name in names {
         if !names.iter().any(|other| other != name && other.includes(name.as_str())) {
-            kept.insert(name.clone());
+            distinct.insert(name.clone());
         }
     }
-    kept
+    distinct
 }
 
 fn total(responses: &[CountUnservedResponse]) -> Option<u64> {
@@ -66,12 +66,12 @@ mod tests {
     fn no_call_counts_twice() {
         let names =
             ["shop.Orders", "shop.*", "api", "api"].map(|name| ServiceName::or_pattern(name).unwrap());
-        let kept = without_overlap(&names);
-        assert_eq!(Vec::from_iter(kept.iter().map(ServiceName::as_str)), ["api", "shop.*"]);
+        let distinct = without_overlap(&names);
+        assert_eq!(Vec::from_iter(distinct.iter().map(ServiceName::as_str)), ["api", "shop.*"]);
     }
 
     #[test]
-    fn zero_needs_the_word_of_every_node() {
+    fn zero_needs_a_response_from_every_node() {
         let part = |calls, incomplete| CountUnservedResponse { calls, incomplete };
         assert_eq!(total(&[part(0, false), part(0, false)]), Some(0));
         assert_eq!(total(&[part(0, false), part(0, true)]), None);

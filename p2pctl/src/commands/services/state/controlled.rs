@@ -1,6 +1,6 @@
 //! Reads and sets the state of a service at one node: directly at the connected node, or at another through a coordinator.
 
-use super::At;
+use super::NodeArgs;
 use crate::{
     commands::services::Target,
     error::Failure,
@@ -13,70 +13,70 @@ use p2p_types::NodeId;
 use std::time::Duration;
 
 /// A service at one node, which is the connected one unless `node` names another.
-pub(super) struct Controlled<'a> {
+pub(super) struct ControlledService<'a> {
     pub(super) target: &'a Target,
     pub(super) node: Option<&'a NodeId>,
     pub(super) connection: Connection,
-    /// Whether the command changes the state; assumed unless [`Self::detect_change`] has found otherwise.
+    /// Whether the command changes the state. True unless [`Self::detect_change`] has found that the state is already set.
     pub(super) changed: bool,
 }
 
-impl<'a> Controlled<'a> {
-    /// `target` at the connected node, or through that at `node`.
+impl<'a> ControlledService<'a> {
+    /// `target` at `node`, or at the connected node if `node` is `None`.
     pub(super) fn new(target: &'a Target, node: Option<&'a NodeId>, connection: Connection) -> Self {
         Self { target, node, connection, changed: true }
     }
 
-    /// Sets its state, and returns the service as its node lists it then.
-    pub(super) async fn set_state(&self, to: ServiceState) -> Result<ServiceInfo, CallError> {
+    /// Sets the service's state, and returns the service as its node lists it afterwards.
+    pub(super) async fn set_state(&self, state: ServiceState) -> Result<ServiceInfo, CallError> {
         match self.node {
             Some(node) => {
                 let end_streams = false;
-                Ok(self.control(node, to, end_streams).await?.service.unwrap_or_default())
+                Ok(self.control(node, state, end_streams).await?.service.unwrap_or_default())
             }
-            None => self.connection.set_service_state(&self.target.to_string(), to).await,
+            None => self.connection.set_service_state(&self.target.to_string(), state).await,
         }
     }
 
     /// Connects, and sets the state of `target`. At the connected node, a long `wait` also extends the wait for a rate limit.
-    /// Further requests of the result go to the same node.
+    /// Later requests of the returned value go to the same node.
     pub(super) async fn connect_and_set(
         target: &'a Target,
-        at: &'a At,
-        to: ServiceState,
+        node_args: &'a NodeArgs,
+        state: ServiceState,
         wait: Duration,
         session: &Session<'_>,
         output: &Output,
     ) -> Result<(Self, ServiceInfo), Failure> {
-        let node = at.node.as_ref();
+        let node = node_args.node.as_ref();
         if node.is_none() {
             let connection = session.connect().await?.waiting_for_rate_limits(wait.max(RATE_LIMIT_WAIT));
-            let mut this = Self::new(target, node, connection);
-            this.detect_change(to, output).await;
+            let mut controlled = Self::new(target, node, connection);
+            controlled.detect_change(state, output).await;
             let has_credentials = session.global().cert.is_some() || session.global().token.is_some();
             // Only a Unix user at the socket can have a rule that allows the drain, but not the reads.
-            if to == ServiceState::Draining && !wait.is_zero() && !has_credentials {
-                this.check_may_watch().await.map_err(|error| session.call_failure(&error))?;
+            if state == ServiceState::Draining && !wait.is_zero() && !has_credentials {
+                controlled.check_may_watch().await.map_err(|error| session.call_failure(&error))?;
             }
-            let service = session.response(this.set_state(to)).await?;
-            return Ok((this, service));
+            let service = session.response(controlled.set_state(state)).await?;
+            return Ok((controlled, service));
         }
         let set = async |connection: &Connection| {
-            let mut this = Self::new(target, node, connection.clone());
-            this.detect_change(to, output).await;
-            let service = this.set_state(to).await?;
-            Ok((this, service))
+            let mut controlled = Self::new(target, node, connection.clone());
+            controlled.detect_change(state, output).await;
+            let service = controlled.set_state(state).await?;
+            Ok((controlled, service))
         };
         session.at_coordinator_for_service(output, set).await
     }
 
-    /// Finds out whether setting the state `to` would change anything. Only structured output reports that, so only structured
-    /// output costs this request.
-    async fn detect_change(&mut self, to: ServiceState, output: &Output) {
+    /// Finds out whether setting `state` would change anything. Only structured output reports that, so other formats save the
+    /// request.
+    async fn detect_change(&mut self, state: ServiceState, output: &Output) {
         if output.format().is_structured()
             && let Ok(service) = self.fetch().await
         {
-            self.changed = self.target.upstreams(&service).any(|upstream| upstream.state() != to);
+            self.changed = self.target.upstreams(&service).any(|upstream| upstream.state() != state);
         }
     }
 
@@ -96,8 +96,8 @@ impl<'a> Controlled<'a> {
         self.connection.control_service(request).await
     }
 
-    /// Fails if the caller may not read the service's state. `drain --wait` polls that state, so the caller must be refused before
-    /// the drain, or a script would stop with the service drained.
+    /// Fails if the caller may not read the service's state. `drain --wait` polls that state, so the caller must be refused
+    /// before the drain, or a script would stop with the service drained.
     async fn check_may_watch(&self) -> Result<(), CallError> {
         let read_refusal = match self.fetch().await {
             Err(error) if error.kind() == ErrorKind::Denied => error,

@@ -1,13 +1,13 @@
 //! `p2pctl services enable`, `disable` and `drain`
 
 mod controlled;
-mod leased;
+mod lease_client;
 pub(super) mod serving;
 mod watched;
 
-use controlled::Controlled;
-pub(super) use leased::{LEASE_TTL, Leased};
-pub(super) use watched::Watched;
+use controlled::ControlledService;
+pub(super) use lease_client::{LEASE_TTL, LeaseClient};
+pub(super) use watched::WatchedServices;
 
 use super::{Target, with_instance};
 use crate::{
@@ -23,22 +23,23 @@ use std::time::{Duration, Instant};
 
 /// The polling interval while a service drains or starts.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A service counts as drained after this time without calls in flight: nodes that have not heard of it yet may still call.
-pub(super) const QUIET: Duration = Duration::from_secs(1);
+/// A service is considered drained after this time without calls in flight. Until then, nodes that have not learnt of the drain
+/// may still call it.
+pub(super) const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// How long `enable` waits without --wait.
 const ENABLE_WAIT: Duration = Duration::from_secs(30);
-const WAITING: &str = "waiting for calls in flight";
+const DRAIN_PROGRESS: &str = "waiting for calls in flight";
 
 /// The node whose service is changed.
 #[derive(Debug, Args)]
-struct At {
+struct NodeArgs {
     /// Act on this node instead of the connected node, for example on a node behind NAT. The request goes
     /// through the first coordinator
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
 }
 
-impl At {
+impl NodeArgs {
     fn name(&self) -> &str {
         self.node.as_ref().map_or("this node", NodeId::as_str)
     }
@@ -63,7 +64,7 @@ pub(crate) struct EnableArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    at: At,
+    node_args: NodeArgs,
     /// Fail if the instance is not ready within this time. Use 0 to return immediately. By default, p2pctl
     /// waits 30s and then only prints a warning
     #[arg(long, value_name = "TIME", value_parser = p2p_config::parse_duration)]
@@ -85,7 +86,7 @@ pub(crate) struct DisableArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    at: At,
+    node_args: NodeArgs,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -110,7 +111,7 @@ pub(crate) struct DrainArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    at: At,
+    node_args: NodeArgs,
     /// How long to wait for calls in flight. Use 0 to return immediately
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_config::parse_duration)]
     wait: Duration,
@@ -122,17 +123,23 @@ pub(crate) struct DrainArgs {
 /// Runs `enable`.
 pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let wait = args.wait.unwrap_or(ENABLE_WAIT);
-    let (controlled, service) =
-        Controlled::connect_and_set(&args.target, &args.at, ServiceState::Serving, wait, session, output)
-            .await?;
+    let (controlled, service) = ControlledService::connect_and_set(
+        &args.target,
+        &args.node_args,
+        ServiceState::Serving,
+        wait,
+        session,
+        output,
+    )
+    .await?;
     let changed = controlled.changed;
-    let mut enabled = Watched::of_service(&controlled, service);
+    let mut enabled = WatchedServices::of_service(&controlled, service);
     let mut result = Ok(());
     if !wait.is_zero() {
         let serving = serving::until_serving(&mut enabled, Instant::now(), wait, session, output);
         result = waiting("waiting until it serves", serving).await;
     }
-    print_states(&enabled.services[0], &args.target, &args.at, &output.changed(changed))?;
+    print_states(&enabled.services[0], &args.target, &args.node_args, &output.changed(changed))?;
     match result {
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
@@ -146,19 +153,22 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
         return Err(Failure::denied("no token may disable a service")
             .hint("Use `p2pctl services drain`, or ask an admin"));
     }
-    let question =
-        format!("Disable {} on {}? New calls will go to other nodes or fail.", args.target, args.at.name());
+    let question = format!(
+        "Disable {} on {}? New calls will go to other nodes or fail.",
+        args.target,
+        args.node_args.name()
+    );
     confirm(&question, args.yes)?;
-    let (disabled, service) = Controlled::connect_and_set(
+    let (disabled, service) = ControlledService::connect_and_set(
         &args.target,
-        &args.at,
+        &args.node_args,
         ServiceState::Disabled,
         Duration::ZERO,
         session,
         output,
     )
     .await?;
-    print_states(&service, &args.target, &args.at, &output.changed(disabled.changed))?;
+    print_states(&service, &args.target, &args.node_args, &output.changed(disabled.changed))?;
     Ok(Exit::Success)
 }
 
@@ -166,26 +176,32 @@ pub(crate) async fn disable(args: &DisableArgs, session: &Session<'_>, output: &
 pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let target = &args.target;
     let name = args.target.to_string();
-    let (controlled, service) =
-        Controlled::connect_and_set(target, &args.at, ServiceState::Draining, args.wait, session, output)
-            .await?;
-    if was_last(&service, target) {
+    let (controlled, service) = ControlledService::connect_and_set(
+        target,
+        &args.node_args,
+        ServiceState::Draining,
+        args.wait,
+        session,
+        output,
+    )
+    .await?;
+    if was_last_healthy_instance(&service, target) {
         output.note(&format!(
             "warning: this was the last healthy instance of {}; new calls fail until one serves, or wait if their route has a queue_timeout",
             target.name
         ));
     }
     let changed = controlled.changed;
-    let mut drained = Watched::of_service(&controlled, service);
-    let mut settled = waiting(WAITING, drained.settles(args.wait, session)).await?;
-    if args.end_streams && (!settled || args.wait.is_zero()) {
+    let mut drained = WatchedServices::of_service(&controlled, service);
+    let mut is_idle = waiting(DRAIN_PROGRESS, drained.wait_until_idle(args.wait, session)).await?;
+    if args.end_streams && (!is_idle || args.wait.is_zero()) {
         let ended = session.response(controlled.end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
-        let wait = args.wait.min(2 * QUIET);
-        settled = waiting(WAITING, drained.settles(wait, session)).await?;
+        let wait = args.wait.min(2 * QUIET_PERIOD);
+        is_idle = waiting(DRAIN_PROGRESS, drained.wait_until_idle(wait, session)).await?;
     }
-    print_states(&drained.services[0], target, &args.at, &output.changed(changed))?;
-    if settled {
+    print_states(&drained.services[0], target, &args.node_args, &output.changed(changed))?;
+    if is_idle {
         return Ok(Exit::Success);
     }
     let advice = if args.end_streams { "" } else { ". For streams and long polls, add --end-streams" };
@@ -197,7 +213,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
 }
 
 /// Whether `target` is healthy, and no healthy instance is left to take its calls.
-fn was_last(service: &ServiceInfo, target: &Target) -> bool {
+fn was_last_healthy_instance(service: &ServiceInfo, target: &Target) -> bool {
     target.upstreams(service).any(|upstream| upstream.healthy) && !is_served(service)
 }
 
@@ -207,9 +223,17 @@ fn is_served(service: &ServiceInfo) -> bool {
     serving.any(|provider| provider.condition.is_empty() && provider.ejection.is_empty())
 }
 
-fn print_states(service: &ServiceInfo, target: &Target, at: &At, output: &Output) -> Result<(), Failure> {
+fn print_states(
+    service: &ServiceInfo,
+    target: &Target,
+    node_args: &NodeArgs,
+    output: &Output,
+) -> Result<(), Failure> {
     output.object("Service", service, |_| {
-        target.upstreams(service).map(|upstream| state_line(&service.name, upstream, at.name())).collect()
+        target
+            .upstreams(service)
+            .map(|upstream| state_line(&service.name, upstream, node_args.name()))
+            .collect()
     })
 }
 
@@ -233,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_tells_the_state_and_why_a_service_that_was_enabled_does_not_serve() {
+    fn a_line_has_the_state_and_the_problem_of_an_enabled_service() {
         let service = |state: ServiceState, problem: &str| UpstreamInfo {
             state: state.into(),
             problem: problem.into(),

@@ -1,6 +1,6 @@
-//! What `enable` waits for: a health check that passes, and other nodes that know of it.
+//! What `enable` and `deploy` wait for: the health check passes, and the other nodes know that the instance serves.
 
-use super::{POLL_INTERVAL, Watched, is_served};
+use super::{POLL_INTERVAL, WatchedServices, is_served};
 use crate::{
     commands::services::with_instance,
     error::Failure,
@@ -14,48 +14,48 @@ use p2p_proto::v1::{MemberState, ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// How many other nodes are asked. In a larger cluster they are a sample, which fits the default rate limit.
+/// How many other nodes are polled. In a larger cluster they are a sample, which fits the default rate limit.
 const NODES_MAX: usize = 16;
 /// Timeout of a request to another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The polling interval while the change spreads.
-const SPREAD_POLL: Duration = Duration::from_millis(200);
+const SPREAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until the `enabled` instances get calls, but only until `wait` has passed since it `began`.
+/// Waits until the `enabled` instances get calls. Times out `wait` after `started_at`.
 pub(in crate::commands::services) async fn until_serving(
-    enabled: &mut Watched<'_>,
-    began: Instant,
+    enabled: &mut WatchedServices<'_>,
+    started_at: Instant,
     wait: Duration,
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut progress = Progress { subject: enabled.names(), enabled, obstacle: String::new() };
+    let mut readiness = ReadinessWait { subject: enabled.names(), enabled, unready_reason: String::new() };
     let steps = async {
         loop {
             let attempt = async {
-                progress.until_healthy().await?;
-                progress.until_known(output).await
+                readiness.until_healthy().await?;
+                readiness.until_known(output).await
             };
             match attempt.await {
-                Err(error) if may_pass(&error) => progress.obstacle = error.to_string(),
+                Err(error) if may_pass(&error) => readiness.unready_reason = error.to_string(),
                 result => return result.map_err(|error| session.call_failure(&error)),
             }
             sleep(POLL_INTERVAL).await;
         }
     };
-    let result = timeout(wait.saturating_sub(began.elapsed()), steps).await;
+    let result = timeout(wait.saturating_sub(started_at.elapsed()), steps).await;
     result.unwrap_or_else(|_elapsed| {
         Err(Failure::timed_out(printable(&format!(
             "{} is enabled, but not ready after {}: {}",
-            progress.subject,
+            readiness.subject,
             format_duration(wait),
-            progress.obstacle
+            readiness.unready_reason
         ))))
     })
 }
 
-/// What its state or its last health check says against `upstream`, if anything.
-pub(in crate::commands::services) fn obstacle(
+/// Why `upstream` is not ready, judged by its state and its last health check; `None` if it is ready.
+pub(in crate::commands::services) fn unready_reason(
     upstream: &UpstreamInfo,
     service: &ServiceInfo,
 ) -> Option<String> {
@@ -64,8 +64,8 @@ pub(in crate::commands::services) fn obstacle(
         return Some(format!("it is {} again", upstream.state().as_str()));
     }
     if upstream.standby && upstream.checked {
-        let why = standby_obstacle(upstream, service)?;
-        return Some(format!("{problem}, and {why}"));
+        let reason = standby_unready_reason(upstream, service)?;
+        return Some(format!("{problem}, and {reason}"));
     }
     if !upstream.healthy {
         return Some(if upstream.advice.is_empty() {
@@ -77,46 +77,58 @@ pub(in crate::commands::services) fn obstacle(
     None
 }
 
-/// Why a standby that declines its check is not ready, if it is not.
-fn standby_obstacle(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'static str> {
+/// Why a standby, which fails its health check on purpose, is not ready; `None` if it is ready.
+fn standby_unready_reason(standby: &UpstreamInfo, service: &ServiceInfo) -> Option<&'static str> {
     if !standby.standby_accepts {
         return Some("its node has not seen its port accept a connection");
     }
     if is_served(service) { None } else { Some("no other instance serves") }
 }
 
-struct Progress<'a, 'c> {
-    enabled: &'a mut Watched<'c>,
-    /// The instances that are not ready.
-    subject: String,
-    /// What is being waited for.
-    obstacle: String,
+/// An instance that is not ready.
+struct UnreadyInstance {
+    name: String,
+    reason: String,
 }
 
-impl Progress<'_, '_> {
+/// A wait for instances to become ready. Records what it is waiting for, which the message of a timeout needs.
+struct ReadinessWait<'a, 'c> {
+    enabled: &'a mut WatchedServices<'c>,
+    /// The instances that are not ready.
+    subject: String,
+    /// Why those instances are not ready.
+    unready_reason: String,
+}
+
+impl ReadinessWait<'_, '_> {
     /// Polls the node until every instance is ready.
     async fn until_healthy(&mut self) -> Result<(), CallError> {
-        while let Some((subject, obstacle)) = self.first_obstacle() {
-            self.subject = subject;
-            self.obstacle = obstacle;
+        while let Some(unready) = self.first_unready() {
+            self.subject = unready.name;
+            self.unready_reason = unready.reason;
             sleep(POLL_INTERVAL).await;
             self.enabled.refresh().await?;
         }
         Ok(())
     }
 
-    /// The first instance that is not ready, and why.
-    fn first_obstacle(&self) -> Option<(String, String)> {
-        if let Some(target) = self.enabled.missing() {
-            return Some((target.to_string(), "it is not registered".to_owned()));
+    fn first_unready(&self) -> Option<UnreadyInstance> {
+        if let Some(target) = self.enabled.missing_target() {
+            return Some(UnreadyInstance {
+                name: target.to_string(),
+                reason: "it is not registered".to_owned(),
+            });
         }
         for (upstream, service) in self.enabled.upstreams() {
             let name = with_instance(&service.name, &upstream.instance);
-            if let Some(obstacle) = obstacle(upstream, service) {
-                return Some((name, obstacle));
+            if let Some(reason) = unready_reason(upstream, service) {
+                return Some(UnreadyInstance { name, reason });
             }
             if !upstream.checked {
-                return Some((name, "its node has not checked it again yet".to_owned()));
+                return Some(UnreadyInstance {
+                    name,
+                    reason: "its node has not checked it again yet".to_owned(),
+                });
             }
         }
         None
@@ -125,9 +137,9 @@ impl Progress<'_, '_> {
     /// Polls up to [`NODES_MAX`] other nodes until each knows that the instances serve. The requests go through the connected
     /// node, and so reach nodes behind NAT.
     async fn until_known(&mut self, output: &Output) -> Result<(), CallError> {
-        "other nodes have not been asked yet".clone_into(&mut self.obstacle);
-        let (connection, node) = self.enabled.node();
-        let provider = match node {
+        "other nodes have not been asked yet".clone_into(&mut self.unready_reason);
+        let connection = self.enabled.connection();
+        let provider = match self.enabled.node() {
             Some(node) => node.to_string(),
             None => connection.cluster_status().await?.node_id,
         };
@@ -140,8 +152,8 @@ impl Progress<'_, '_> {
         nodes.sort_by_key(|node| !providers.iter().any(|provider| provider.node_id == *node));
         nodes.truncate(NODES_MAX);
         while !nodes.is_empty() {
-            self.obstacle = format!("it is not yet known to serve at {}", nodes.join(", "));
-            sleep(SPREAD_POLL).await;
+            self.unready_reason = format!("it is not yet known to serve at {}", nodes.join(", "));
+            sleep(SPREAD_POLL_INTERVAL).await;
             let responses = join_all(nodes.iter().map(|node| self.is_known_at(node, &provider))).await;
             for (node, response) in std::mem::take(&mut nodes).into_iter().zip(responses) {
                 match response {
@@ -157,8 +169,7 @@ impl Progress<'_, '_> {
 
     /// Whether `node` knows that each healthy instance serves at `provider`.
     async fn is_known_at(&self, node: &str, provider: &str) -> Result<bool, CallError> {
-        let (connection, _) = self.enabled.node();
-        let connection = connection.with_timeout(NODE_TIMEOUT);
+        let connection = self.enabled.connection().with_timeout(NODE_TIMEOUT);
         let services = connection.list_services_at(node).await?;
         let mut serving = Vec::new();
         for service in &services {

@@ -1,6 +1,6 @@
 //! Follows the services of one node while they drain or start.
 
-use super::{Controlled, Leased, POLL_INTERVAL, QUIET};
+use super::{ControlledService, LeaseClient, POLL_INTERVAL, QUIET_PERIOD};
 use crate::{commands::services::Target, error::Failure, session::Session};
 use p2p_client::{CallError, Connection};
 use p2p_proto::v1::{LeaseAction, ServiceInfo, UpstreamInfo};
@@ -8,31 +8,31 @@ use p2p_types::NodeId;
 use std::time::{Duration, Instant};
 
 /// Services of one node that change together, with the state that the node has last reported for each.
-pub(in crate::commands::services) struct Watched<'a> {
-    source: Source<'a>,
+pub(in crate::commands::services) struct WatchedServices<'a> {
+    source: StateSource<'a>,
     targets: Vec<Target>,
     pub(super) services: Vec<ServiceInfo>,
 }
 
-/// Where their state comes from.
-enum Source<'a> {
-    Service(&'a Controlled<'a>),
-    Lease(&'a Leased),
+/// Where the state of the watched services comes from.
+enum StateSource<'a> {
+    Service(&'a ControlledService<'a>),
+    Lease(&'a LeaseClient),
 }
 
-impl<'a> Watched<'a> {
-    pub(super) fn of_service(controlled: &'a Controlled<'a>, service: ServiceInfo) -> Self {
+impl<'a> WatchedServices<'a> {
+    pub(super) fn of_service(controlled: &'a ControlledService<'a>, service: ServiceInfo) -> Self {
         let targets = vec![controlled.target.clone()];
-        Self { source: Source::Service(controlled), targets, services: vec![service] }
+        Self { source: StateSource::Service(controlled), targets, services: vec![service] }
     }
 
     /// The `targets` among the `services` that a lease covers.
     pub(in crate::commands::services) fn of_lease(
-        leased: &'a Leased,
+        lease_client: &'a LeaseClient,
         targets: Vec<Target>,
         services: Vec<ServiceInfo>,
     ) -> Self {
-        Self { source: Source::Lease(leased), targets, services }
+        Self { source: StateSource::Lease(lease_client), targets, services }
     }
 
     /// The instances that the targets name, each with its service.
@@ -47,23 +47,30 @@ impl<'a> Watched<'a> {
     }
 
     /// A target that the node no longer lists.
-    pub(in crate::commands::services) fn missing(&self) -> Option<&Target> {
+    pub(in crate::commands::services) fn missing_target(&self) -> Option<&Target> {
         self.targets.iter().find(|target| target.find_in(&self.services).is_none())
     }
 
     pub(in crate::commands::services) async fn refresh(&mut self) -> Result<(), CallError> {
         self.services = match self.source {
-            Source::Service(controlled) => vec![controlled.fetch().await?],
-            Source::Lease(leased) => leased.send(LeaseAction::Unspecified).await?.services,
+            StateSource::Service(controlled) => vec![controlled.fetch().await?],
+            StateSource::Lease(lease_client) => lease_client.send(LeaseAction::Unspecified).await?.services,
         };
         Ok(())
     }
 
-    /// The connection, and the member that has the services, unless that is the connected node.
-    pub(super) fn node(&self) -> (&Connection, Option<&NodeId>) {
+    pub(super) fn connection(&self) -> &Connection {
         match self.source {
-            Source::Service(controlled) => (&controlled.connection, controlled.node),
-            Source::Lease(leased) => (&leased.connection, Some(&leased.node)),
+            StateSource::Service(controlled) => &controlled.connection,
+            StateSource::Lease(lease_client) => &lease_client.connection,
+        }
+    }
+
+    /// The member that has the services; `None` stands for the connected node.
+    pub(super) fn node(&self) -> Option<&NodeId> {
+        match self.source {
+            StateSource::Service(controlled) => controlled.node,
+            StateSource::Lease(lease_client) => Some(&lease_client.node),
         }
     }
 
@@ -76,22 +83,22 @@ impl<'a> Watched<'a> {
         names.join(", ")
     }
 
-    /// Waits until no call has been in flight for [`QUIET`], for at most `wait`. Returns whether all calls have
-    /// finished.
-    pub(in crate::commands::services) async fn settles(
+    /// Waits until no call has been in flight for [`QUIET_PERIOD`], for at most `wait`. Returns whether all calls have finished.
+    /// A `wait` of zero returns true at once.
+    pub(in crate::commands::services) async fn wait_until_idle(
         &mut self,
         wait: Duration,
         session: &Session<'_>,
     ) -> Result<bool, Failure> {
-        let began = Instant::now();
-        let mut quiet = Instant::now();
-        while !wait.is_zero() && quiet.elapsed() < QUIET {
-            if began.elapsed() >= wait {
+        let started_at = Instant::now();
+        let mut idle_since = Instant::now();
+        while !wait.is_zero() && idle_since.elapsed() < QUIET_PERIOD {
+            if started_at.elapsed() >= wait {
                 return Ok(self.in_flight() == 0);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            let left = wait.saturating_sub(began.elapsed()).max(session.global().timeout);
-            let Ok(refreshed) = tokio::time::timeout(left, self.refresh()).await else {
+            let request_timeout = wait.saturating_sub(started_at.elapsed()).max(session.global().timeout);
+            let Ok(refreshed) = tokio::time::timeout(request_timeout, self.refresh()).await else {
                 let names = self.names();
                 return Err(Failure::timed_out(format!(
                     "the node did not report the calls to {names} in time"
@@ -99,7 +106,7 @@ impl<'a> Watched<'a> {
             };
             refreshed.map_err(|error| session.call_failure(&error))?;
             if self.in_flight() > 0 {
-                quiet = Instant::now();
+                idle_since = Instant::now();
             }
         }
         Ok(true)

@@ -2,11 +2,11 @@
 
 use super::{
     super::{
-        model::{Model, Occurrence, SelfReport},
+        model::{EventKind, Model, SelfReport},
         units,
         view::Detail,
     },
-    Setting, Tone, events,
+    FrameContext, ListLayout, Tone, events,
     grid::{Cell, Column, grid},
     nodes, put, services,
 };
@@ -14,7 +14,7 @@ use crate::{
     commands::{cluster::nodes::tone, services::list},
     output::NOTHING,
 };
-use p2p_proto::v1::{GetMetricsResponse, NodeInfo, ServiceInfo};
+use p2p_proto::v1::{GetMetricsResponse, NodeInfo, ServiceInfo, StatsRow};
 use p2p_types::unix;
 use ratatui::{
     buffer::Buffer,
@@ -23,12 +23,12 @@ use ratatui::{
     symbols::bar,
 };
 
-/// The width of the column of names.
+/// The width of the column with the names of the fields.
 const NAME_WIDTH: u16 = 13;
 
-pub(super) fn draw(buffer: &mut Buffer, area: Rect, of: &Detail, model: &Model, setting: &Setting) {
-    let mut page = Page { buffer, area, setting };
-    match of {
+pub(super) fn draw(buffer: &mut Buffer, area: Rect, item: &Detail, model: &Model, context: &FrameContext) {
+    let mut page = Page { buffer, area, context };
+    match item {
         Detail::Node(id) => match model.nodes.iter().find(|node| node.node_id == *id) {
             Some(node) => page.node(node, model),
             None => page.title(&format!("{id} is no longer a member")),
@@ -40,11 +40,11 @@ pub(super) fn draw(buffer: &mut Buffer, area: Rect, of: &Detail, model: &Model, 
     }
 }
 
-/// Fills an area with lines from top to bottom; those that do not fit are dropped.
+/// Fills an area with lines from top to bottom. Lines that do not fit are dropped.
 struct Page<'a> {
     buffer: &'a mut Buffer,
     area: Rect,
-    setting: &'a Setting,
+    context: &'a FrameContext,
 }
 
 impl Page<'_> {
@@ -60,120 +60,124 @@ impl Page<'_> {
         put(self.buffer, line, text, Style::new().add_modifier(Modifier::BOLD));
     }
 
-    fn fact(&mut self, name: &str, text: &str, tone: Tone) {
+    /// Draws a line with a name and its value.
+    fn field(&mut self, name: &str, text: &str, tone: Tone) {
         let line = self.next_line();
-        let left = NAME_WIDTH.min(line.width);
-        put(self.buffer, Rect { width: left, ..line }, name, self.setting.paint.style(Tone::Dim));
+        let name_width = NAME_WIDTH.min(line.width);
+        put(self.buffer, Rect { width: name_width, ..line }, name, self.context.palette.style(Tone::Dim));
         let text = if text.is_empty() { NOTHING } else { text };
-        let rest = Rect { x: line.x + left, width: line.width - left, ..line };
-        put(self.buffer, rest, text, self.setting.paint.style(tone));
+        let rest = Rect { x: line.x + name_width, width: line.width - name_width, ..line };
+        put(self.buffer, rest, text, self.context.palette.style(tone));
     }
 
     fn node(&mut self, node: &NodeInfo, model: &Model) {
-        let now = self.setting.now;
+        let now = self.context.now;
         let since = unix::relative(node.last_change.as_ref(), now);
         self.title(&node.node_id);
-        self.fact("state", &format!("{}, changed {since}", nodes::state(node)), tone(node.state()));
+        self.field("state", &format!("{}, changed {since}", nodes::state(node)), tone(node.state()));
         let zone = if node.zone.is_empty() { String::new() } else { format!(", zone {}", node.zone) };
-        self.fact("role", &format!("{}{zone}, version {}", node.role, node.version), Tone::Plain);
-        self.fact("addresses", &node.addresses.join(", "), Tone::Plain);
+        self.field("role", &format!("{}{zone}, version {}", node.role, node.version), Tone::Plain);
+        self.field("addresses", &node.addresses.join(", "), Tone::Plain);
         let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        self.fact("labels", &labels.join(", "), Tone::Plain);
-        let Cell(left, tone) = nodes::cert(node, now);
+        self.field("labels", &labels.join(", "), Tone::Plain);
+        let validity = nodes::cert(node, now);
         let end = node.cert_expires_at.as_ref().map(|end| format!(", expires {end}")).unwrap_or_default();
-        self.fact("certificate", &format!("{left}{end}"), tone);
-        match model.told(&node.node_id) {
-            Some(SelfReport { silent: Some(why), .. }) => self.fact("no answer", why, Tone::Bad),
-            Some(told) => self.told(told),
-            None => self.fact("calls", "no data", Tone::Dim),
+        self.field("certificate", &format!("{}{end}", validity.text), validity.tone);
+        match model.self_report(&node.node_id) {
+            Some(SelfReport { error: Some(error), .. }) => self.field("no answer", error, Tone::Bad),
+            Some(report) => self.metrics(report),
+            None => self.field("calls", "no data", Tone::Dim),
         }
         let rtt = node.rtt_ms.map(|rtt| format!("{rtt:.1}ms from {}", model.status.node_id));
-        self.fact("RTT", &rtt.unwrap_or_default(), Tone::Plain);
-        self.fact("services", &node.services.join(", "), Tone::Plain);
+        self.field("RTT", &rtt.unwrap_or_default(), Tone::Plain);
+        self.field("services", &node.services.join(", "), Tone::Plain);
         self.next_line();
         self.events(&node.node_id, model);
     }
 
     /// Draws the metrics that the node has reported about itself.
-    fn told(&mut self, told: &SelfReport) {
-        let rates = told.history.rates();
-        let Some(latest) = told.history.latest() else { return };
-        let over = match rates.over {
-            Some(over) => format!(" over the last {:.0}s", over.as_secs_f64()),
+    fn metrics(&mut self, report: &SelfReport) {
+        let rates = report.history.rates();
+        let Some(latest) = report.history.latest() else { return };
+        let period = match rates.period {
+            Some(period) => format!(" over the last {:.0}s", period.as_secs_f64()),
             None => String::new(),
         };
         let calls = units::rate(rates.calls);
         let errors = units::rate(rates.errors);
-        self.fact("calls", &format!("{calls}/s, {errors} errors/s{over}"), Tone::Plain);
-        self.fact("recent", &curve(told.history.curve()), Tone::Plain);
+        self.field("calls", &format!("{calls}/s, {errors} errors/s{period}"), Tone::Plain);
+        self.field("recent", &curve(report.history.curve()), Tone::Plain);
         let p50 = units::duration(rates.p50);
         let p99 = units::duration(rates.p99);
-        self.fact("unary calls", &format!("p50 {p50}, p99 {p99}"), Tone::Plain);
+        self.field("unary calls", &format!("p50 {p50}, p99 {p99}"), Tone::Plain);
         let sent = units::bytes(rates.sent);
         let received = units::bytes(rates.received);
         let interval = units::duration(nodes::interval(latest));
         let gossip = format!("{sent}/s sent, {received}/s received; compares records every {interval}");
-        self.fact("gossip", &gossip, Tone::Plain);
+        self.field("gossip", &gossip, Tone::Plain);
         let memory = units::bytes(Some(latest.process_resident_memory_bytes as f64));
-        let up = unix::short(latest.uptime_seconds);
-        let process = format!("{} of a core, {memory} of memory, up {up}", units::percent(rates.cpu));
-        self.fact("process", &process, Tone::Plain);
-        self.fact("host", &host(latest), Tone::Plain);
+        let uptime = unix::short(latest.uptime_seconds);
+        let process = format!("{} of a core, {memory} of memory, up {uptime}", units::percent(rates.cpu));
+        self.field("process", &process, Tone::Plain);
+        self.field("host", &host(latest), Tone::Plain);
     }
 
     fn events(&mut self, node: &str, model: &Model) {
-        let of_node = model.events().filter(|happened| match &happened.what {
-            Occurrence::Evidence(evidence) => evidence.node_id == node,
-            Occurrence::Missed(_) => false,
+        let of_node = model.events().filter(|event| match &event.kind {
+            EventKind::Evidence(evidence) => evidence.node_id == node,
+            EventKind::Missed(_) => false,
         });
         let columns = events::columns(self.area.width, "EVENTS".to_owned());
-        let rows = of_node.map(|happened| events::cells(happened, self.setting.now));
-        unfocused_grid(self.buffer, self.area, &columns, rows, self.setting);
+        let rows = of_node.map(|event| events::cells(event, self.context.now));
+        unfocused_grid(self.buffer, self.area, &columns, rows, self.context);
     }
 
-    /// Draws the facts of `service`, and its calls by instance, caller and method.
+    /// Draws the fields of `service`, and its calls by instance, caller and method.
     fn service(&mut self, service: &ServiceInfo, model: &Model) {
         self.title(&service.name);
-        self.fact("state", service.state().as_str(), list::tone(service.state()));
-        self.fact("methods", &service.methods.join(", "), Tone::Plain);
+        self.field("state", service.state().as_str(), list::tone(service.state()));
+        self.field("methods", &service.methods.join(", "), Tone::Plain);
         if let Some(upstream) = &service.upstream {
             let in_flight = upstream.in_flight;
             let here = format!("{}, {in_flight} calls in flight on the answering node", upstream.url);
-            self.fact("upstream", &here, Tone::Plain);
+            self.field("upstream", &here, Tone::Plain);
             if !upstream.problem.is_empty() {
-                self.fact("problem", &upstream.problem, Tone::Bad);
+                self.field("problem", &upstream.problem, Tone::Bad);
             }
         }
-        for by in ["instance", "caller", "method"] {
-            let rows: Vec<_> = model.calls_by(by).filter(|row| row.service == service.name).collect();
+        for dimension in ["instance", "caller", "method"] {
+            let rows: Vec<_> = model.calls_by(dimension).filter(|row| row.service == service.name).collect();
             let widest = rows.iter().map(|row| row.name.len()).max().unwrap_or(0).clamp(12, 32);
             let mut columns =
-                vec![Column::text(by.to_uppercase(), u16::try_from(widest).unwrap_or(u16::MAX))];
+                vec![Column::text(dimension.to_uppercase(), u16::try_from(widest).unwrap_or(u16::MAX))];
             let has_tcp = rows.iter().any(|row| row.tcp);
             columns.extend(services::figure_columns(has_tcp));
             columns.push(Column::text("PROBLEM", self.area.width));
             let cells = rows.iter().map(|row| {
                 let mut cells = vec![Cell::plain(row.name.as_str())];
                 cells.extend(services::figures(row, has_tcp));
-                cells.push(match row.problem.as_str() {
-                    "" => Cell(
-                        if row.state == "serving" { String::new() } else { row.state.clone() },
-                        Tone::Warn,
-                    ),
-                    problem => Cell(format!("{problem}: {}", row.why), Tone::Bad),
-                });
+                cells.push(problem_cell(row));
                 cells
             });
             self.next_line();
-            // The worst come first, so the rest may be cut off to leave room for the next list.
+            // The worst rows come first, so the list may be cut off to leave space for the next list.
             let height = u16::try_from(rows.len() + 1).unwrap_or(u16::MAX).min((self.area.height / 2).max(2));
             let area = Rect { height, ..self.area }.intersection(self.area);
-            unfocused_grid(self.buffer, area, &columns, cells, self.setting);
+            unfocused_grid(self.buffer, area, &columns, cells, self.context);
             for _ in 0..height {
                 self.next_line();
             }
         }
     }
+}
+
+/// The problem of `row`, or else its state unless that is "serving".
+fn problem_cell(row: &StatsRow) -> Cell {
+    if !row.problem.is_empty() {
+        return Cell::new(format!("{}: {}", row.problem, row.why), Tone::Bad);
+    }
+    let state = if row.state == "serving" { String::new() } else { row.state.clone() };
+    Cell::new(state, Tone::Warn)
 }
 
 /// Draws a list in which no row can be selected.
@@ -182,17 +186,16 @@ fn unfocused_grid(
     area: Rect,
     columns: &[Column],
     rows: impl Iterator<Item = Vec<Cell>>,
-    setting: &Setting,
+    context: &FrameContext,
 ) {
-    let chosen = None;
-    let focused = false;
-    grid(buffer, area, columns, rows, chosen, focused, setting.paint);
+    let list = ListLayout { area, top: 0, selected: None, focused: false };
+    grid(buffer, &list, columns, rows, context.palette);
 }
 
 /// The curve of calls per second, the latest on the right, and its peak.
 fn curve(rates: impl Iterator<Item = f64>) -> String {
     let rates: Vec<f64> = rates.collect();
-    let most = rates.iter().copied().fold(0.0, f64::max);
+    let peak = rates.iter().copied().fold(0.0, f64::max);
     let bars = bar::NINE_LEVELS;
     let levels = [
         bars.one_eighth,
@@ -206,11 +209,11 @@ fn curve(rates: impl Iterator<Item = f64>) -> String {
     ];
     let mut curve = String::new();
     for rate in &rates {
-        let level = if most > 0.0 { (rate / most * 7.0).round() as usize } else { 0 };
+        let level = if peak > 0.0 { (rate / peak * 7.0).round() as usize } else { 0 };
         curve.push_str(levels[level.min(7)]);
     }
-    let most = if rates.is_empty() { None } else { Some(most) };
-    format!("{curve}  peak {} calls/s", units::rate(most))
+    let peak = if rates.is_empty() { None } else { Some(peak) };
+    format!("{curve}  peak {} calls/s", units::rate(peak))
 }
 
 fn host(latest: &GetMetricsResponse) -> String {

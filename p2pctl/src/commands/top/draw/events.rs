@@ -2,11 +2,11 @@
 
 use super::{
     super::{
-        model::{Happened, Model, Occurrence},
+        model::{EventKind, EventRow, Model},
         rows,
         view::View,
     },
-    List, Setting, Tone,
+    FrameContext, ListLayout, Tone,
     grid::{Cell, Column, GAP, grid},
     title,
 };
@@ -20,40 +20,46 @@ const CHANGE_WIDTH: u16 = 16;
 /// Width of the column of node ids.
 const NODE_WIDTH: u16 = 16;
 
-pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View, setting: &Setting) {
+pub(super) fn draw(
+    buffer: &mut Buffer,
+    list: &ListLayout,
+    model: &Model,
+    view: &View,
+    context: &FrameContext,
+) {
     let events = rows::events(model, &view.filter);
     let columns = columns(list.area.width, title("EVENTS", events.len(), model.events().count()));
-    let rows = events.iter().skip(list.top).map(|happened| cells(happened, setting.now));
-    grid(buffer, list.area, &columns, rows, list.chosen, list.focused, setting.paint);
+    let rows = events.iter().skip(list.top).map(|event| cells(event, context.now));
+    grid(buffer, list, &columns, rows, context.palette);
     if events.is_empty() {
-        list.empty(buffer, "none", setting.paint);
+        list.draw_empty(buffer, "none", context.palette);
     }
 }
 
 pub(super) fn columns(width: u16, title: String) -> [Column; 4] {
     let title_width = AGE_WIDTH.max(u16::try_from(title.len()).unwrap_or(AGE_WIDTH));
-    let why = width.saturating_sub(title_width + NODE_WIDTH + CHANGE_WIDTH + 3 * GAP);
+    let reason_width = width.saturating_sub(title_width + NODE_WIDTH + CHANGE_WIDTH + 3 * GAP);
     [
         Column::text(title, title_width),
         Column::text("NODE", NODE_WIDTH),
         Column::text("STATE", CHANGE_WIDTH),
-        Column::text("WHY", why),
+        Column::text("WHY", reason_width),
     ]
 }
 
-pub(super) fn cells(happened: &Happened, now: i64) -> Vec<Cell> {
-    match &happened.what {
-        Occurrence::Evidence(evidence) => vec![
+pub(super) fn cells(event: &EventRow, now: i64) -> Vec<Cell> {
+    match &event.kind {
+        EventKind::Evidence(evidence) => vec![
             Cell::plain(unix::relative(evidence.at.as_ref(), now)),
             Cell::plain(evidence.node_id.as_str()),
-            Cell(change_word(evidence), tone(evidence.to())),
+            Cell::new(change_word(evidence), tone(evidence.to())),
             Cell::plain(evidence.reason.as_str()),
         ],
-        Occurrence::Missed(missed) => vec![
+        EventKind::Missed(missed) => vec![
             Cell::plain(""),
             Cell::plain(""),
             Cell::plain(""),
-            Cell(format!("{missed} events were missed"), Tone::Warn),
+            Cell::new(format!("{missed} events were missed"), Tone::Warn),
         ],
     }
 }

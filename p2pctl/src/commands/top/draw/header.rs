@@ -2,7 +2,7 @@
 
 use super::{
     super::{model::Model, units},
-    Setting, Tone,
+    FrameContext, Tone,
     grid::{GAP, put_right},
     put,
 };
@@ -18,26 +18,26 @@ pub(super) fn lines(model: &Model) -> u16 {
     2 + u16::from(problem_line(model).is_some())
 }
 
-pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, setting: &Setting) {
+pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, context: &FrameContext) {
     let row = |index: u16| Rect { y: area.y + index, height: 1, ..area }.intersection(area);
-    members(buffer, row(0), model, setting);
-    sums(buffer, row(1), model, setting);
+    draw_members(buffer, row(0), model, context);
+    draw_totals(buffer, row(1), model, context);
     if let Some((text, tone)) = problem_line(model) {
-        put(buffer, row(2), &text, setting.paint.style(tone));
+        put(buffer, row(2), &text, context.palette.style(tone));
     }
 }
 
 /// The cluster's name and health, and its members by state; the time on the right.
-fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
+fn draw_members(buffer: &mut Buffer, row: Rect, model: &Model, context: &FrameContext) {
     let status = &model.status;
-    let paint = setting.paint;
-    let clock = clock(setting.now);
-    put_right(buffer, row, &clock, paint.style(Tone::Dim));
+    let palette = context.palette;
+    let clock = clock(context.now);
+    put_right(buffer, row, &clock, palette.style(Tone::Dim));
     let (health, tone) =
         stats::verdict(stats::is_degraded(status, model.stats.as_ref()), model.stats.is_some());
-    let mut words = vec![
+    let mut spans = vec![
         (status.cluster_id.clone(), Style::new().add_modifier(Modifier::BOLD)),
-        (health.to_owned(), paint.style(tone)),
+        (health.to_owned(), palette.style(tone)),
         (format!("{} alive", status.alive), Style::new()),
     ];
     for (count, state, tone) in [
@@ -46,36 +46,38 @@ fn members(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
         (status.left, "left", Tone::Dim),
     ] {
         if count > 0 {
-            words.push((format!("{count} {state}"), paint.style(tone)));
+            spans.push((format!("{count} {state}"), palette.style(tone)));
         }
     }
     let end = row.right().saturating_sub(u16::try_from(clock.len()).unwrap_or(0) + GAP);
     let mut x = row.x;
-    for (word, style) in words {
-        x = buffer.set_stringn(x, row.y, word, usize::from(end.saturating_sub(x)), style).0 + GAP;
+    for (text, style) in spans {
+        let (span_end, _) = buffer.set_stringn(x, row.y, text, usize::from(end.saturating_sub(x)), style);
+        x = span_end + GAP;
     }
 }
 
-/// The sums over all nodes; the answering node on the right.
-fn sums(buffer: &mut Buffer, row: Rect, model: &Model, setting: &Setting) {
-    let [calls, errors, gossip] = model.sums();
-    let calls = units::rate(calls);
-    let errors = units::rate(errors);
-    let text = format!("{calls} calls/s  {errors} errors/s  {}/s gossip sent", units::bytes(gossip));
+/// The totals over all nodes; the connected node on the right.
+fn draw_totals(buffer: &mut Buffer, row: Rect, model: &Model, context: &FrameContext) {
+    let totals = model.totals();
+    let calls = units::rate(totals.calls);
+    let errors = units::rate(totals.errors);
+    let text =
+        format!("{calls} calls/s  {errors} errors/s  {}/s gossip sent", units::bytes(totals.gossip_sent));
     put(buffer, row, &text, Style::new());
-    let mut seen = format!("seen by {}", model.status.node_id);
-    if setting.is_live {
-        seen.push_str(&format!(", {}", setting.interval_text));
+    let mut viewpoint = format!("seen by {}", model.status.node_id);
+    if context.is_live {
+        viewpoint.push_str(&format!(", {}", context.interval_text));
     }
-    let left = u16::try_from(text.len()).unwrap_or(u16::MAX).saturating_add(GAP).min(row.width);
-    let rest = Rect { x: row.x + left, width: row.width - left, ..row };
-    put_right(buffer, rest, &seen, setting.paint.style(Tone::Dim));
+    let text_width = u16::try_from(text.len()).unwrap_or(u16::MAX).saturating_add(GAP).min(row.width);
+    let rest = Rect { x: row.x + text_width, width: row.width - text_width, ..row };
+    put_right(buffer, rest, &viewpoint, context.palette.style(Tone::Dim));
 }
 
 /// The third line, if there is one: why the view is out of date, or else the first problem of the cluster.
 fn problem_line(model: &Model) -> Option<(String, Tone)> {
-    if let Some(trouble) = model.trouble() {
-        return Some((format!("Not up to date: {trouble}"), Tone::Bad));
+    if let Some(error) = model.query_error() {
+        return Some((format!("Not up to date: {error}"), Tone::Bad));
     }
     let problems = model.problems();
     let (first, others) = problems.split_first()?;

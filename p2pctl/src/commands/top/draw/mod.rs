@@ -29,17 +29,17 @@ use ratatui::{
 };
 
 /// The smallest usable terminal: columns and rows.
-pub(super) const SMALLEST: Rect = Rect { x: 0, y: 0, width: 40, height: 8 };
-/// The rows that lists without focus keep, besides the header, when space is short.
-const ROWS_LEAST: u16 = 2;
+pub(super) const MIN_AREA: Rect = Rect { x: 0, y: 0, width: 40, height: 8 };
+/// The rows that a list without focus keeps below its header, when space is short.
+const ROWS_MIN: u16 = 2;
 
 /// Turns tones into styles.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Paint {
+pub(super) struct Palette {
     pub(super) color: bool,
 }
 
-impl Paint {
+impl Palette {
     fn style(self, tone: Tone) -> Style {
         let style = Style::new();
         match tone {
@@ -48,7 +48,7 @@ impl Paint {
             Tone::Warn if self.color => style.fg(Color::Yellow),
             Tone::Bad if self.color => style.fg(Color::Red),
             Tone::Dim if self.color => style.add_modifier(Modifier::DIM),
-            // The words carry the meaning, too.
+            // Without colour, the text alone carries the meaning.
             Tone::Good | Tone::Warn | Tone::Bad | Tone::Dim => style,
         }
     }
@@ -56,49 +56,53 @@ impl Paint {
 
 /// What a frame depends on besides the model and the view.
 #[derive(Clone, Debug)]
-pub(super) struct Setting {
-    pub(super) paint: Paint,
+pub(super) struct FrameContext {
+    pub(super) palette: Palette,
     /// Unix time in seconds.
     pub(super) now: i64,
-    /// The polling interval, as shown to the user.
+    /// The polling interval, as it is displayed.
     pub(super) interval_text: String,
     /// Whether the screen is live and takes keys.
     pub(super) is_live: bool,
 }
 
-/// The number of lines needed to show everything.
+/// The number of lines that the header and all rows need.
 pub(super) fn lines(model: &Model, view: &View) -> u16 {
-    let lists: usize = wants(model, view).iter().map(|want| usize::from(*want) + 1).sum();
+    let lists: usize = desired_heights(model, view).iter().map(|desired| usize::from(*desired) + 1).sum();
     u16::try_from(lists).unwrap_or(u16::MAX).saturating_add(header::lines(model))
 }
 
 /// Draws everything.
-pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, setting: &Setting) {
-    if area.width < SMALLEST.width || area.height < SMALLEST.height {
+pub(super) fn draw(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, context: &FrameContext) {
+    if area.width < MIN_AREA.width || area.height < MIN_AREA.height {
         let text = format!(
             "{}x{} is too small; use {}x{}",
-            area.width, area.height, SMALLEST.width, SMALLEST.height
+            area.width, area.height, MIN_AREA.width, MIN_AREA.height
         );
         put(buffer, Rect { height: area.height.min(1), ..area }, &text, Style::new());
         return;
     }
-    let above = header::lines(model);
-    let below = u16::from(setting.is_live);
-    header::draw(buffer, Rect { height: above, ..area }, model, setting);
-    let body = Rect { y: area.y + above + 1, height: area.height.saturating_sub(above + 1 + below), ..area };
+    let header_height = header::lines(model);
+    let footer_height = u16::from(context.is_live);
+    header::draw(buffer, Rect { height: header_height, ..area }, model, context);
+    let body = Rect {
+        y: area.y + header_height + 1,
+        height: area.height.saturating_sub(header_height + 1 + footer_height),
+        ..area
+    };
     match &view.detail {
-        Some(of) => detail::draw(buffer, body, of, model, setting),
-        None => lists(buffer, body, model, view, setting),
+        Some(item) => detail::draw(buffer, body, item, model, context),
+        None => lists(buffer, body, model, view, context),
     }
-    if setting.is_live {
-        footer(buffer, Rect { y: area.bottom() - 1, height: 1, ..area }, view, setting.paint);
+    if context.is_live {
+        footer(buffer, Rect { y: area.bottom() - 1, height: 1, ..area }, view, context.palette);
     }
 }
 
-/// Draws the three lists, one below the other. Scrolls each to its selected row, and keeps the height of the focused one in
-/// `view`.
-fn lists(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, setting: &Setting) {
-    let heights = heights(area.height, wants(model, view), view.pane);
+/// Draws the three lists, one below the other. Scrolls each list to its selected row, and stores the height of the focused list
+/// in `view`.
+fn lists(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, context: &FrameContext) {
+    let heights = heights(area.height, desired_heights(model, view), view.pane);
     let mut y = area.y;
     for (pane, height) in Pane::ALL.into_iter().zip(heights) {
         if height == 0 {
@@ -107,69 +111,70 @@ fn lists(buffer: &mut Buffer, area: Rect, model: &Model, view: &mut View, settin
         let area = Rect { y, height, ..area };
         let keys = view.keys(pane, model);
         let rows = usize::from(height - 1);
-        let at = view.cursor(pane).place(&keys, rows);
+        let index = view.cursor(pane).scroll_to_selection(&keys, rows);
         let top = view.cursor(pane).top;
-        let focused = setting.is_live && view.pane == pane;
+        let focused = context.is_live && view.pane == pane;
         if focused {
             view.page = rows;
         }
-        let list = List { area, top, chosen: focused.then(|| at.saturating_sub(top)), focused };
+        let list = ListLayout { area, top, selected: focused.then(|| index.saturating_sub(top)), focused };
         match pane {
-            Pane::Nodes => nodes::draw(buffer, &list, model, view, setting),
-            Pane::Services => services::draw(buffer, &list, model, view, setting),
-            Pane::Events => events::draw(buffer, &list, model, view, setting),
+            Pane::Nodes => nodes::draw(buffer, &list, model, view, context),
+            Pane::Services => services::draw(buffer, &list, model, view, context),
+            Pane::Events => events::draw(buffer, &list, model, view, context),
         }
         y += height + 1;
     }
 }
 
 /// The area of a list, and the rows that it shows.
-struct List {
+struct ListLayout {
     area: Rect,
     /// The first visible row.
     top: usize,
     /// The selected row, counted from `top`.
-    chosen: Option<usize>,
+    selected: Option<usize>,
+    /// Whether keys act on this list.
     focused: bool,
 }
 
-impl List {
-    /// Shows below the header why there are no rows.
-    fn empty(&self, buffer: &mut Buffer, why: &str, paint: Paint) {
+impl ListLayout {
+    /// Draws below the header why there are no rows.
+    fn draw_empty(&self, buffer: &mut Buffer, message: &str, palette: Palette) {
         let row = Rect { y: self.area.y + 1, height: 1, ..self.area }.intersection(self.area);
-        put(buffer, row, why, paint.style(Tone::Dim));
+        put(buffer, row, message, palette.style(Tone::Dim));
     }
 }
 
-/// The lines that each list would fill; an empty one has a line that says so.
-fn wants(model: &Model, view: &View) -> [u16; 3] {
+/// The lines that each list would fill, including its header. An empty list has one line that says so.
+fn desired_heights(model: &Model, view: &View) -> [u16; 3] {
     Pane::ALL
         .map(|pane| u16::try_from(view.keys(pane, model).len().max(1)).unwrap_or(u16::MAX).saturating_add(1))
 }
 
 /// Divides `total` lines among the lists, with a blank line between them. If a few rows of each do not fit, the focused list
 /// gets all lines.
-fn heights(total: u16, wants: [u16; 3], focus: Pane) -> [u16; 3] {
-    let mut heights = wants.map(|want| want.min(ROWS_LEAST + 1));
-    let Some(mut left) = total.checked_sub(2 + heights.iter().sum::<u16>()) else {
+fn heights(total: u16, desired_heights: [u16; 3], focus: Pane) -> [u16; 3] {
+    let mut heights = desired_heights.map(|desired| desired.min(ROWS_MIN + 1));
+    let Some(mut spare_lines) = total.checked_sub(2 + heights.iter().sum::<u16>()) else {
         return Pane::ALL.map(|pane| if pane == focus { total } else { 0 });
     };
     // The focused list has the first claim on the lines that are left.
     for pane in std::iter::once(focus).chain(Pane::ALL) {
-        let more = left.min(wants[pane as usize] - heights[pane as usize]);
+        let more = spare_lines.min(desired_heights[pane as usize] - heights[pane as usize]);
         heights[pane as usize] += more;
-        left -= more;
+        spare_lines -= more;
     }
     heights
 }
 
-/// `NODES 3`, or `NODES 1/3` if a filter hides some.
-fn title(word: &str, shown: usize, all: usize) -> String {
-    if shown == all { format!("{word} {all}") } else { format!("{word} {shown}/{all}") }
+/// `NODES 3`, or `NODES 1/3` if a filter hides some rows.
+fn title(label: &str, visible: usize, all: usize) -> String {
+    if visible == all { format!("{label} {all}") } else { format!("{label} {visible}/{all}") }
 }
 
-fn footer(buffer: &mut Buffer, row: Rect, view: &View, paint: Paint) {
-    let text = if view.typing {
+fn footer(buffer: &mut Buffer, row: Rect, view: &View, palette: Palette) {
+    let text = if view.is_typing {
         format!("filter: {}_   Enter keep   Esc clear", view.filter)
     } else if view.detail.is_some() {
         "q quit  Esc back  Up/Down previous/next".to_owned()
@@ -182,5 +187,5 @@ fn footer(buffer: &mut Buffer, row: Rect, view: &View, paint: Paint) {
             view.sort.as_str()
         )
     };
-    put(buffer, row, &text, paint.style(Tone::Dim));
+    put(buffer, row, &text, palette.style(Tone::Dim));
 }

@@ -2,7 +2,7 @@
 
 use super::{
     super::{history::Rates, model::Model, rows, rows::SortBy, units, view::View},
-    List, Setting, Tone,
+    FrameContext, ListLayout, Tone,
     grid::{Cell, Column, GAP, grid},
     title,
 };
@@ -16,12 +16,12 @@ use ratatui::buffer::Buffer;
 use std::time::Duration;
 
 /// Bounds of the width of the column of node ids.
-const NODE_LEAST: u16 = 12;
-const NODE_MOST: u16 = 40;
+const NODE_WIDTH_MIN: u16 = 12;
+const NODE_WIDTH_MAX: u16 = 40;
 
 /// A column after the node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fact {
+enum NodeColumn {
     Role,
     State,
     Calls,
@@ -36,9 +36,9 @@ enum Fact {
     Zone,
 }
 
-impl Fact {
-    /// The most important ones first; a narrow terminal leaves out the others.
-    const BY_WEIGHT: [Self; 12] = [
+impl NodeColumn {
+    /// The most important columns first. A narrow terminal leaves out the last ones.
+    const BY_IMPORTANCE: [Self; 12] = [
         Self::State,
         Self::Calls,
         Self::P99,
@@ -53,6 +53,7 @@ impl Fact {
         Self::Zone,
     ];
 
+    /// The column's title, width and alignment.
     fn column(self) -> Column {
         match self {
             Self::Role => Column::text("ROLE", 11),
@@ -71,7 +72,7 @@ impl Fact {
     }
 
     /// The sort order that belongs to this column.
-    fn sorts(self) -> Option<SortBy> {
+    fn sort_order(self) -> Option<SortBy> {
         match self {
             Self::State => Some(SortBy::State),
             Self::Calls => Some(SortBy::Calls),
@@ -83,24 +84,24 @@ impl Fact {
         }
     }
 
-    fn cell(self, node: &NodeInfo, rates: &Rates, told: Option<&GetMetricsResponse>, now: i64) -> Cell {
+    fn cell(self, node: &NodeInfo, rates: &Rates, metrics: Option<&GetMetricsResponse>, now: i64) -> Cell {
         match self {
             Self::Role => Cell::plain(node.role.as_str()),
-            Self::State => Cell(state(node).to_owned(), tone(node.state())),
+            Self::State => Cell::new(state(node).to_owned(), tone(node.state())),
             Self::Calls => Cell::plain(units::rate(rates.calls)),
             Self::Errors => {
-                let some = rates.errors.is_some_and(|errors| errors > 0.0);
-                Cell(units::rate(rates.errors), if some { Tone::Bad } else { Tone::Plain })
+                let has_errors = rates.errors.is_some_and(|errors| errors > 0.0);
+                Cell::new(units::rate(rates.errors), if has_errors { Tone::Bad } else { Tone::Plain })
             }
             Self::P99 => Cell::plain(units::duration(rates.p99)),
             Self::Cpu => Cell::plain(units::percent(rates.cpu)),
             Self::Memory => {
-                Cell::plain(units::bytes(told.map(|told| told.process_resident_memory_bytes as f64)))
+                Cell::plain(units::bytes(metrics.map(|metrics| metrics.process_resident_memory_bytes as f64)))
             }
             Self::Rtt => {
                 Cell::plain(node.rtt_ms.map_or_else(|| NOTHING.to_owned(), |rtt| format!("{rtt:.1}ms")))
             }
-            Self::Interval => Cell::plain(units::duration(told.and_then(interval))),
+            Self::Interval => Cell::plain(units::duration(metrics.and_then(interval))),
             Self::Gossip => Cell::plain(units::bytes(rates.gossip())),
             Self::Cert => cert(node, now),
             Self::Zone => Cell::plain(if node.zone.is_empty() { NOTHING } else { node.zone.as_str() }),
@@ -108,44 +109,53 @@ impl Fact {
     }
 }
 
-pub(super) fn draw(buffer: &mut Buffer, list: &List, model: &Model, view: &View, setting: &Setting) {
+pub(super) fn draw(
+    buffer: &mut Buffer,
+    list: &ListLayout,
+    model: &Model,
+    view: &View,
+    context: &FrameContext,
+) {
     let nodes = rows::nodes(model, view.sort, view.reversed, &view.filter);
     let widest = nodes.iter().map(|node| node.node_id.len()).max().unwrap_or(0);
-    let node_width = u16::try_from(widest).unwrap_or(NODE_MOST).clamp(NODE_LEAST, NODE_MOST);
-    let facts = facts(list.area.width, node_width);
+    let node_width = u16::try_from(widest).unwrap_or(NODE_WIDTH_MAX).clamp(NODE_WIDTH_MIN, NODE_WIDTH_MAX);
+    let node_columns = fitting_columns(list.area.width, node_width);
     let mut columns = vec![Column {
-        sorts: view.sort == SortBy::Node && setting.is_live,
+        is_sort_key: view.sort == SortBy::Node && context.is_live,
         ..Column::text(title("NODES", nodes.len(), model.nodes.len()), node_width)
     }];
-    columns.extend(facts.iter().map(|fact| {
-        let sorts = fact.sorts() == Some(view.sort) && setting.is_live;
-        Column { sorts, ..fact.column() }
-    }));
+    for node_column in &node_columns {
+        let is_sort_key = node_column.sort_order() == Some(view.sort) && context.is_live;
+        columns.push(Column { is_sort_key, ..node_column.column() });
+    }
     let rows = nodes.iter().skip(list.top).map(|node| {
         let rates = model.rates(&node.node_id);
-        let told = model.told(&node.node_id).and_then(|told| told.history.latest());
-        let cells = facts.iter().map(|fact| fact.cell(node, &rates, told, setting.now));
-        std::iter::once(Cell::plain(node.node_id.as_str())).chain(cells).collect()
+        let metrics = model.self_report(&node.node_id).and_then(|report| report.history.latest());
+        let mut cells = vec![Cell::plain(node.node_id.as_str())];
+        cells.extend(node_columns.iter().map(|column| column.cell(node, &rates, metrics, context.now)));
+        cells
     });
-    grid(buffer, list.area, &columns, rows, list.chosen, list.focused, setting.paint);
+    grid(buffer, list, &columns, rows, context.palette);
     if nodes.is_empty() {
-        let why = if model.nodes.is_empty() { "none yet" } else { "no matches; Esc clears the filter" };
-        list.empty(buffer, why, setting.paint);
+        let message = if model.nodes.is_empty() { "none yet" } else { "no matches; Esc clears the filter" };
+        list.draw_empty(buffer, message, context.palette);
     }
 }
 
 /// The columns that fit, in display order.
-fn facts(width: u16, node_width: u16) -> Vec<Fact> {
-    let mut left = width.saturating_sub(node_width);
-    let mut facts: Vec<Fact> = Fact::BY_WEIGHT
-        .into_iter()
-        .map_while(|fact| {
-            left = left.checked_sub(fact.column().width + GAP)?;
-            Some(fact)
-        })
-        .collect();
-    facts.sort();
-    facts
+fn fitting_columns(width: u16, node_width: u16) -> Vec<NodeColumn> {
+    let mut free_width = width.saturating_sub(node_width);
+    let mut columns = Vec::new();
+    for node_column in NodeColumn::BY_IMPORTANCE {
+        let needed_width = node_column.column().width + GAP;
+        if needed_width > free_width {
+            break;
+        }
+        free_width -= needed_width;
+        columns.push(node_column);
+    }
+    columns.sort();
+    columns
 }
 
 pub(super) fn state(node: &NodeInfo) -> &'static str {
@@ -153,8 +163,8 @@ pub(super) fn state(node: &NodeInfo) -> &'static str {
 }
 
 /// The time between comparisons of records, if the node reports it.
-pub(super) fn interval(told: &GetMetricsResponse) -> Option<Duration> {
-    let seconds = told.traffic.as_ref()?.gossip_interval_seconds;
+pub(super) fn interval(metrics: &GetMetricsResponse) -> Option<Duration> {
+    let seconds = metrics.traffic.as_ref()?.gossip_interval_seconds;
     Duration::try_from_secs_f64(seconds).ok()
 }
 
@@ -162,8 +172,8 @@ pub(super) fn interval(told: &GetMetricsResponse) -> Option<Duration> {
 pub(super) fn cert(node: &NodeInfo, now: i64) -> Cell {
     let Some(end) = &node.cert_expires_at else { return Cell::plain(NOTHING) };
     match end.seconds.saturating_sub(now) {
-        ..=0 => Cell("expired".to_owned(), Tone::Bad),
-        left @ 1..=EXPIRES_SOON => Cell(unix::short(left.unsigned_abs()), Tone::Warn),
-        left => Cell::plain(unix::short(left.unsigned_abs())),
+        ..=0 => Cell::new("expired".to_owned(), Tone::Bad),
+        seconds_left @ 1..=EXPIRES_SOON => Cell::new(unix::short(seconds_left.unsigned_abs()), Tone::Warn),
+        seconds_left => Cell::plain(unix::short(seconds_left.unsigned_abs())),
     }
 }

@@ -1,6 +1,6 @@
 use super::{
     super::{
-        model::{Question, Update},
+        model::{Query, Update},
         rows::SortBy,
         view::Detail,
     },
@@ -44,7 +44,7 @@ fn node(id: &str, role: &str, state: MemberState) -> NodeInfo {
     }
 }
 
-fn told(uptime_seconds: u64, calls: u64) -> Box<GetMetricsResponse> {
+fn metrics(uptime_seconds: u64, calls: u64) -> Box<GetMetricsResponse> {
     let durations = [(320, calls - calls / 50), (12_288, calls / 50)];
     let traffic = NodeTraffic {
         calls,
@@ -94,9 +94,9 @@ fn model() -> Model {
     let seconds = 0..6;
     for second in seconds {
         for (node, calls) in [("coordinator-1", 0), ("worker-1", 1_234), ("worker-2", 50)] {
-            let told = told(100 + second, second * second * calls / 5);
+            let metrics = metrics(100 + second, second * second * calls / 5);
             let at = start + Duration::from_secs(second);
-            model.update(Update::Node { node: node.to_owned(), at, response: Ok(told) });
+            model.update(Update::Node { node: node.to_owned(), at, response: Ok(metrics) });
         }
     }
     let refused = "10.0.0.4:8001 refuses connections; is the node running there?".to_owned();
@@ -198,8 +198,13 @@ fn stats() -> Stats {
     Stats { rows, findings: findings.into(), degraded: Some(true), ..Stats::default() }
 }
 
-fn setting() -> Setting {
-    Setting { paint: Paint { color: true }, now: NOW, interval_text: "every 2s".to_owned(), is_live: true }
+fn context() -> FrameContext {
+    FrameContext {
+        palette: Palette { color: true },
+        now: NOW,
+        interval_text: "every 2s".to_owned(),
+        is_live: true,
+    }
 }
 
 fn view() -> View {
@@ -210,10 +215,15 @@ fn terminal(width: u16, height: u16) -> Terminal<TestBackend> {
     Terminal::new(TestBackend::new(width, height)).expect("never fails")
 }
 
-fn drawn(terminal: &mut Terminal<TestBackend>, model: &Model, view: &mut View, setting: &Setting) -> Buffer {
+fn drawn(
+    terminal: &mut Terminal<TestBackend>,
+    model: &Model,
+    view: &mut View,
+    context: &FrameContext,
+) -> Buffer {
     let completed = terminal.draw(|frame| {
         let area = frame.area();
-        draw(frame.buffer_mut(), area, model, view, setting);
+        draw(frame.buffer_mut(), area, model, view, context);
     });
     completed.expect("never fails").buffer.clone()
 }
@@ -225,14 +235,14 @@ fn text(buffer: &Buffer) -> String {
 
 /// Compares with `snapshots/NAME.txt`; with `UPDATE_GOLDEN=1` in the environment, writes it.
 fn assert_snapshot(name: &str, width: u16, height: u16, view: &mut View) {
-    let shown = text(&drawn(&mut terminal(width, height), &model(), view, &setting()));
+    let screen = text(&drawn(&mut terminal(width, height), &model(), view, &context()));
     let file = format!("src/commands/top/draw/snapshots/{name}_{width}x{height}.txt");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&path, &shown).expect("writable");
+        std::fs::write(&path, &screen).expect("writable");
     }
     let expected = std::fs::read_to_string(&path).expect("it exists; make it with UPDATE_GOLDEN=1");
-    assert_eq!(shown, expected, "{} differs", path.display());
+    assert_eq!(screen, expected, "{} differs", path.display());
 }
 
 #[test]
@@ -259,16 +269,16 @@ fn a_node_and_a_service_in_full() {
 #[test]
 fn a_terminal_too_small_says_so_and_a_resize_draws_anew() {
     let (model, mut terminal) = (model(), terminal(30, 4));
-    let small = text(&drawn(&mut terminal, &model, &mut view(), &setting()));
+    let small = text(&drawn(&mut terminal, &model, &mut view(), &context()));
     assert_eq!(small, "30x4 is too small; use 40x8\n\n\n\n");
     terminal.backend_mut().resize(80, 24);
-    let large = drawn(&mut terminal, &model, &mut view(), &setting());
+    let large = drawn(&mut terminal, &model, &mut view(), &context());
     assert_eq!((large.area.width, large.area.height), (80, 24));
     assert!(text(&large).contains("shop.Stock"));
     for (width, height) in [(0, 0), (1, 1), (300, 1), (1, 300)] {
         let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
         let area = buffer.area;
-        draw(&mut buffer, area, &model, &mut view(), &setting());
+        draw(&mut buffer, area, &model, &mut view(), &context());
     }
 }
 
@@ -280,32 +290,32 @@ fn no_size_and_no_choice_overflows() {
             for pane in Pane::ALL {
                 let mut view = view();
                 view.pane = pane;
-                drawn(&mut terminal(width, height), &model, &mut view, &setting());
+                drawn(&mut terminal(width, height), &model, &mut view, &context());
             }
         }
     }
 }
 
 #[test]
-fn trouble_of_our_own_comes_before_that_of_the_cluster() {
+fn a_query_error_comes_before_the_problems_of_the_cluster() {
     let mut model = model();
     let line = |model: &Model| {
-        let shown = text(&drawn(&mut terminal(80, 24), model, &mut view(), &setting()));
-        shown.lines().nth(2).expect("a third line").to_owned()
+        let screen = text(&drawn(&mut terminal(80, 24), model, &mut view(), &context()));
+        screen.lines().nth(2).expect("a third line").to_owned()
     };
     assert_eq!(
         line(&model),
         "(1 of 4) shop.Stock: the instance worker-2 is failing: calls failed, most with ~"
     );
-    model.update(Update::Trouble(Question::Cluster, Some("10.0.0.1:8001 refuses connections".to_owned())));
+    model.update(Update::QueryError(Query::Cluster, Some("10.0.0.1:8001 refuses connections".to_owned())));
     assert_eq!(line(&model), "Not up to date: 10.0.0.1:8001 refuses connections");
 }
 
 #[test]
-fn colours_tell_what_words_tell_and_can_be_left_out() {
+fn colours_repeat_the_text_and_can_be_left_out() {
     let color_of = |color: bool| {
-        let setting = Setting { paint: Paint { color }, ..setting() };
-        let buffer = drawn(&mut terminal(80, 24), &model(), &mut view(), &setting);
+        let context = FrameContext { palette: Palette { color }, ..context() };
+        let buffer = drawn(&mut terminal(80, 24), &model(), &mut view(), &context);
         let word = |word: &str| {
             let lines = text(&buffer);
             let (y, line) =
@@ -320,8 +330,8 @@ fn colours_tell_what_words_tell_and_can_be_left_out() {
 }
 
 #[test]
-fn the_chosen_row_is_inverted() {
-    let buffer = drawn(&mut terminal(80, 24), &model(), &mut view(), &setting());
+fn the_selected_row_is_inverted() {
+    let buffer = drawn(&mut terminal(80, 24), &model(), &mut view(), &context());
     let inverted: Vec<u16> =
         (0..24).filter(|y| buffer[(0, *y)].modifier.contains(Modifier::REVERSED)).collect();
     // The first node, below three lines of header, a blank one and the titles.
@@ -336,12 +346,12 @@ fn text_of_others_cannot_drive_the_terminal() {
         reason: "a\u{1b}[31mb\nc\u{7}".to_owned(),
         ..Evidence::default()
     }));
-    let shown = text(&drawn(&mut terminal(80, 24), &model, &mut view(), &setting()));
-    assert!(shown.contains("a[31mbc"), "{shown}");
+    let screen = text(&drawn(&mut terminal(80, 24), &model, &mut view(), &context()));
+    assert!(screen.contains("a[31mbc"), "{screen}");
 }
 
 #[test]
-fn the_list_with_the_keys_gets_what_room_there_is() {
+fn the_focused_list_gets_the_spare_lines() {
     assert_eq!(heights(21, [4, 2, 30], Pane::Services), [4, 2, 13]);
     assert_eq!(heights(21, [100, 100, 100], Pane::Services), [13, 3, 3]);
     assert_eq!(heights(21, [100, 100, 100], Pane::Events), [3, 3, 13]);

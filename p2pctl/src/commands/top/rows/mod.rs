@@ -1,6 +1,6 @@
 //! Filters and sorts the rows.
 
-use super::model::{Happened, Model, Occurrence};
+use super::model::{EventKind, EventRow, Model};
 use clap::ValueEnum;
 use p2p_proto::v1::{MemberState, NodeInfo, ServiceInfo, ServiceState};
 use std::cmp::Ordering;
@@ -38,8 +38,8 @@ impl SortBy {
 
     /// The order that comes `steps` later in [`Self::ALL`], which wraps around.
     fn advanced(self, steps: usize) -> Self {
-        let at = Self::ALL.iter().position(|by| *by == self).unwrap_or(0);
-        Self::ALL[(at + steps) % Self::ALL.len()]
+        let index = Self::ALL.iter().position(|by| *by == self).unwrap_or(0);
+        Self::ALL[(index + steps) % Self::ALL.len()]
     }
 
     pub(super) fn as_str(self) -> &'static str {
@@ -58,7 +58,7 @@ impl SortBy {
 /// The nodes that match the filter, sorted; ties are sorted by node id.
 pub(super) fn nodes<'a>(model: &'a Model, by: SortBy, reversed: bool, filter: &str) -> Vec<&'a NodeInfo> {
     let filter = filter.to_lowercase();
-    let mut nodes: Vec<&NodeInfo> = model.nodes.iter().filter(|node| node_fits(node, &filter)).collect();
+    let mut nodes: Vec<&NodeInfo> = model.nodes.iter().filter(|node| node_matches(node, &filter)).collect();
     nodes.sort_by(|a, b| {
         let order = compare(model, by, a, b);
         let order = if reversed { order.reverse() } else { order };
@@ -72,21 +72,21 @@ fn compare(model: &Model, by: SortBy, a: &NodeInfo, b: &NodeInfo) -> Ordering {
     match by {
         SortBy::State => urgency(a).cmp(&urgency(b)),
         SortBy::Node => a.node_id.cmp(&b.node_id),
-        SortBy::Calls => most(rates(a).calls, rates(b).calls),
-        SortBy::Errors => most(rates(a).errors, rates(b).errors),
+        SortBy::Calls => largest_first(rates(a).calls, rates(b).calls),
+        SortBy::Errors => largest_first(rates(a).errors, rates(b).errors),
         SortBy::P99 => rates(b).p99.cmp(&rates(a).p99),
-        SortBy::Gossip => most(rates(a).gossip(), rates(b).gossip()),
-        SortBy::Cert => ends(a).cmp(&ends(b)),
+        SortBy::Gossip => largest_first(rates(a).gossip(), rates(b).gossip()),
+        SortBy::Cert => cert_expiry(a).cmp(&cert_expiry(b)),
     }
 }
 
-/// Sorts larger values first and unknown ones last.
-fn most(a: Option<f64>, b: Option<f64>) -> Ordering {
+/// Sorts larger values first and unknown values last.
+fn largest_first(a: Option<f64>, b: Option<f64>) -> Ordering {
     b.unwrap_or(-1.0).total_cmp(&a.unwrap_or(-1.0))
 }
 
 /// The sort key for the end of the certificate; an unknown end comes last.
-fn ends(node: &NodeInfo) -> i64 {
+fn cert_expiry(node: &NodeInfo) -> i64 {
     node.cert_expires_at.as_ref().map_or(i64::MAX, |end| end.seconds)
 }
 
@@ -106,49 +106,52 @@ fn contains(text: &str, filter: &str) -> bool {
 }
 
 /// Whether the node matches `filter`, which is in lower case.
-fn node_fits(node: &NodeInfo, filter: &str) -> bool {
-    let words = [&node.node_id, &node.role, &node.zone, &node.version];
+fn node_matches(node: &NodeInfo, filter: &str) -> bool {
+    let fields = [&node.node_id, &node.role, &node.zone, &node.version];
     let state = if node.evicted { "evicted" } else { node.state().as_str() };
-    words.into_iter().any(|word| contains(word, filter))
+    fields.into_iter().any(|field| contains(field, filter))
         || state.contains(filter)
         || node.addresses.iter().any(|address| contains(address, filter))
         || node.labels.iter().any(|(name, value)| contains(&format!("{name}={value}"), filter))
 }
 
-/// The services that match the filter by name, state or provider; those that are not serving come first, then those with a problem.
+/// The services that match the filter by name, state or provider. Services that are not serving come first, then services with a
+/// problem.
 pub(super) fn services<'a>(model: &'a Model, filter: &str) -> Vec<&'a ServiceInfo> {
     let filter = filter.to_lowercase();
-    let fits = |service: &&ServiceInfo| {
+    let is_match = |service: &&ServiceInfo| {
         contains(&service.name, &filter)
             || service.state().as_str().contains(&filter)
             || service.providers.iter().any(|provider| contains(&provider.node_id, &filter))
     };
-    let mut services: Vec<&ServiceInfo> = model.services.iter().filter(fits).collect();
+    let mut services: Vec<&ServiceInfo> = model.services.iter().filter(is_match).collect();
     let urgency = |service: &&ServiceInfo| match service.state() {
         ServiceState::NotServing => 0,
         ServiceState::Unspecified | ServiceState::Draining | ServiceState::Serving => 1,
         ServiceState::Disabled => 2,
     };
-    let troubled: Vec<&String> =
+    let with_problem: Vec<&String> =
         model.calls_by("service").filter(|row| !row.problem.is_empty()).map(|row| &row.service).collect();
-    let rank =
-        |service: &ServiceInfo| troubled.iter().position(|name| **name == service.name).unwrap_or(usize::MAX);
+    // The statistics list the worst problem first.
+    let rank = |service: &ServiceInfo| {
+        with_problem.iter().position(|name| **name == service.name).unwrap_or(usize::MAX)
+    };
     services.sort_by_key(|service| (urgency(service), rank(service), &service.name));
     services
 }
 
 /// The events that match the filter by node, state or reason, newest first.
-pub(super) fn events<'a>(model: &'a Model, filter: &str) -> Vec<&'a Happened> {
+pub(super) fn events<'a>(model: &'a Model, filter: &str) -> Vec<&'a EventRow> {
     let filter = filter.to_lowercase();
-    let fits = |happened: &&Happened| match &happened.what {
-        Occurrence::Evidence(evidence) => {
+    let is_match = |event: &&EventRow| match &event.kind {
+        EventKind::Evidence(evidence) => {
             contains(&evidence.node_id, &filter)
                 || evidence.to().as_str().contains(&filter)
                 || contains(&evidence.reason, &filter)
         }
-        Occurrence::Missed(_) => true,
+        EventKind::Missed(_) => true,
     };
-    model.events().filter(fits).collect()
+    model.events().filter(is_match).collect()
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ fn ids(model: &Model, by: SortBy, reversed: bool, filter: &str) -> String {
 use MemberState::{Alive, Down, Left, Suspect};
 
 #[test]
-fn those_in_trouble_come_first() {
+fn nodes_with_problems_come_first() {
     let model = model(&[("a", Left, 0), ("b", Alive, 0), ("c", Suspect, 0), ("d", Down, 0), ("e", Alive, 0)]);
     assert_eq!(ids(&model, SortBy::State, false, ""), "d c b e a");
     assert_eq!(ids(&model, SortBy::State, true, ""), "a b e c d");

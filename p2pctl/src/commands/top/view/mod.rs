@@ -1,7 +1,7 @@
 //! The user's choices, changed by keys. Does no I/O.
 
 use super::{
-    model::{Model, Occurrence},
+    model::{EventKind, Model},
     rows::{self, SortBy},
 };
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -30,37 +30,37 @@ impl Pane {
     }
 }
 
-/// The selected row of a list. The selection follows its row when others come and go.
+/// The selected row of a list. The selection follows its row when other rows come and go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor {
     /// What identifies the selected row; see [`View::keys`].
     key: Option<String>,
     /// The index of the selected row.
-    at: usize,
+    index: usize,
     /// The first visible row.
     pub(super) top: usize,
 }
 
 impl Cursor {
-    fn move_to(&mut self, at: usize, keys: &[String]) {
-        self.at = at.min(keys.len().saturating_sub(1));
-        self.key = keys.get(self.at).cloned();
+    fn move_to(&mut self, index: usize, keys: &[String]) {
+        self.index = index.min(keys.len().saturating_sub(1));
+        self.key = keys.get(self.index).cloned();
     }
 
     /// Scrolls to the selected row in a window of `height` rows, and returns its index in `keys`.
-    pub(super) fn place(&mut self, keys: &[String], height: usize) -> usize {
+    pub(super) fn scroll_to_selection(&mut self, keys: &[String], height: usize) -> usize {
         // At the top the selection stays at the top, whichever row comes first.
-        if self.at > 0
-            && let Some(at) = self.key.as_ref().and_then(|key| keys.iter().position(|other| other == key))
+        if self.index > 0
+            && let Some(index) = self.key.as_ref().and_then(|key| keys.iter().position(|other| other == key))
         {
-            self.at = at;
+            self.index = index;
         }
-        self.at = self.at.min(keys.len().saturating_sub(1));
+        self.index = self.index.min(keys.len().saturating_sub(1));
         // The window scrolls as little as it must to show the selected row, and not beyond the end of the list.
-        let last = keys.len().saturating_sub(height);
-        let lowest = self.at.saturating_sub(height.saturating_sub(1));
-        self.top = self.top.clamp(lowest, self.at.max(lowest)).min(last.max(lowest));
-        self.at
+        let top_at_end = keys.len().saturating_sub(height);
+        let lowest_top = self.index.saturating_sub(height.saturating_sub(1));
+        self.top = self.top.clamp(lowest_top, self.index.max(lowest_top)).min(top_at_end.max(lowest_top));
+        self.index
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) struct View {
     pub(super) reversed: bool,
     pub(super) filter: String,
     /// Whether keys edit the filter.
-    pub(super) typing: bool,
+    pub(super) is_typing: bool,
     pub(super) detail: Option<Detail>,
     /// The height of the pane in rows when it was last drawn, for PgUp and PgDn.
     pub(super) page: usize,
@@ -89,11 +89,11 @@ pub(super) struct View {
 /// Whether to continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
-    GoOn,
+    Continue,
     Quit,
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "keyboards have more keys than we answer to")]
+#[expect(clippy::wildcard_enum_match_arm, reason = "keyboards have more keys than the view handles")]
 impl View {
     pub(super) fn new(sort: SortBy, filter: &str) -> Self {
         Self {
@@ -102,7 +102,7 @@ impl View {
             sort,
             reversed: false,
             filter: filter.to_owned(),
-            typing: false,
+            is_typing: false,
             detail: None,
             page: 1,
         }
@@ -115,34 +115,43 @@ impl View {
     /// Handles a key.
     pub(super) fn press(&mut self, key: KeyEvent, model: &Model) -> Flow {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
-            return if key.code == KeyCode::Char('c') { Flow::Quit } else { Flow::GoOn };
+            return if key.code == KeyCode::Char('c') { Flow::Quit } else { Flow::Continue };
         }
-        if self.typing {
+        if self.is_typing {
             self.type_filter(key.code);
-            return Flow::GoOn;
+            return Flow::Continue;
         }
         match key.code {
             KeyCode::Char('q') => return Flow::Quit,
             KeyCode::Esc | KeyCode::Backspace if self.detail.is_some() => self.detail = None,
             KeyCode::Esc => self.filter.clear(),
-            KeyCode::Char('/') => (self.typing, self.detail) = (true, None),
+            KeyCode::Char('/') => {
+                self.is_typing = true;
+                self.detail = None;
+            }
             KeyCode::Char('s') => self.sort = self.sort.next(),
             KeyCode::Char('S') => self.sort = self.sort.previous(),
             KeyCode::Char('r') => self.reversed = !self.reversed,
-            KeyCode::Tab => (self.pane, self.detail) = (self.pane.next(), None),
-            KeyCode::BackTab => (self.pane, self.detail) = (self.pane.previous(), None),
-            KeyCode::Enter => self.detail = self.chosen(model),
+            KeyCode::Tab => self.focus(self.pane.next()),
+            KeyCode::BackTab => self.focus(self.pane.previous()),
+            KeyCode::Enter => self.detail = self.selected_item(model),
             other => self.move_selection(other, model),
         }
-        Flow::GoOn
+        Flow::Continue
+    }
+
+    /// Moves the focus to `pane`, and closes the detail view.
+    fn focus(&mut self, pane: Pane) {
+        self.pane = pane;
+        self.detail = None;
     }
 
     fn type_filter(&mut self, key: KeyCode) {
         match key {
-            KeyCode::Enter => self.typing = false,
+            KeyCode::Enter => self.is_typing = false,
             KeyCode::Esc => {
                 self.filter.clear();
-                self.typing = false;
+                self.is_typing = false;
             }
             KeyCode::Backspace => {
                 self.filter.pop();
@@ -156,20 +165,20 @@ impl View {
         let keys = self.keys(self.pane, model);
         let page = self.page.max(1);
         let cursor = &mut self.cursors[self.pane as usize];
-        let at = cursor.place(&keys, page);
-        let to = match key {
-            KeyCode::Up | KeyCode::Char('k') => at.saturating_sub(1),
-            KeyCode::Down | KeyCode::Char('j') => at + 1,
-            KeyCode::PageUp => at.saturating_sub(page),
-            KeyCode::PageDown => at + page,
+        let index = cursor.scroll_to_selection(&keys, page);
+        let target = match key {
+            KeyCode::Up | KeyCode::Char('k') => index.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => index + 1,
+            KeyCode::PageUp => index.saturating_sub(page),
+            KeyCode::PageDown => index + page,
             KeyCode::Home | KeyCode::Char('g') => 0,
             KeyCode::End | KeyCode::Char('G') => usize::MAX,
             _ => return,
         };
-        cursor.move_to(to, &keys);
+        cursor.move_to(target, &keys);
         // In the detail view, the same keys lead to the neighbouring rows.
         if self.detail.is_some() {
-            self.detail = self.chosen(model);
+            self.detail = self.selected_item(model);
         }
     }
 
@@ -186,22 +195,22 @@ impl View {
             }
             Pane::Events => {
                 let events = rows::events(model, &self.filter).into_iter();
-                events.map(|happened| happened.number.to_string()).collect()
+                events.map(|event| event.number.to_string()).collect()
             }
         }
     }
 
     /// The item that the selected row is about.
-    fn chosen(&mut self, model: &Model) -> Option<Detail> {
+    fn selected_item(&mut self, model: &Model) -> Option<Detail> {
         let keys = self.keys(self.pane, model);
         let page = self.page.max(1);
-        let at = self.cursor(self.pane).place(&keys, page);
+        let index = self.cursor(self.pane).scroll_to_selection(&keys, page);
         match self.pane {
-            Pane::Nodes => keys.into_iter().nth(at).map(Detail::Node),
-            Pane::Services => keys.into_iter().nth(at).map(Detail::Service),
-            Pane::Events => match &rows::events(model, &self.filter).get(at)?.what {
-                Occurrence::Evidence(evidence) => Some(Detail::Node(evidence.node_id.clone())),
-                Occurrence::Missed(_) => None,
+            Pane::Nodes => keys.into_iter().nth(index).map(Detail::Node),
+            Pane::Services => keys.into_iter().nth(index).map(Detail::Service),
+            Pane::Events => match &rows::events(model, &self.filter).get(index)?.kind {
+                EventKind::Evidence(evidence) => Some(Detail::Node(evidence.node_id.clone())),
+                EventKind::Missed(_) => None,
             },
         }
     }

@@ -25,38 +25,38 @@ fn press(view: &mut View, model: &Model, codes: &[KeyCode]) -> Flow {
     codes.iter().map(|code| view.press(KeyEvent::from(*code), model)).last().expect("a key")
 }
 
-fn chosen(view: &mut View, model: &Model) -> String {
+fn selected(view: &mut View, model: &Model) -> String {
     let keys = view.keys(view.pane, model);
-    let at = view.cursor(view.pane).place(&keys, 10);
+    let at = view.cursor(view.pane).scroll_to_selection(&keys, 10);
     keys[at].clone()
 }
 
 #[test]
-fn the_chosen_row_stays_chosen_when_others_come_and_go() {
+fn the_selection_follows_its_row() {
     let (mut view, before) = (view(), model(&["b", "c", "d"]));
     press(&mut view, &before, &[KeyCode::Down]);
-    assert_eq!(chosen(&mut view, &before), "c");
-    assert_eq!(chosen(&mut view, &model(&["a", "b", "c", "d"])), "c");
+    assert_eq!(selected(&mut view, &before), "c");
+    assert_eq!(selected(&mut view, &model(&["a", "b", "c", "d"])), "c");
     // If it is gone, the row in its place is selected.
-    assert_eq!(chosen(&mut view, &model(&["a", "b", "d"])), "d");
+    assert_eq!(selected(&mut view, &model(&["a", "b", "d"])), "d");
 }
 
 #[test]
 fn the_first_row_is_the_first_whichever_it_is() {
     let (mut view, before) = (view(), model(&["b", "c"]));
     press(&mut view, &before, &[KeyCode::Down, KeyCode::Up]);
-    assert_eq!(chosen(&mut view, &model(&["a", "b", "c"])), "a");
+    assert_eq!(selected(&mut view, &model(&["a", "b", "c"])), "a");
 }
 
 #[test]
 fn moving_ends_at_the_ends() {
     let (mut view, model) = (view(), model(&["a", "b", "c"]));
     press(&mut view, &model, &[KeyCode::Up]);
-    assert_eq!(chosen(&mut view, &model), "a");
+    assert_eq!(selected(&mut view, &model), "a");
     press(&mut view, &model, &[KeyCode::End, KeyCode::PageDown, KeyCode::Down]);
-    assert_eq!(chosen(&mut view, &model), "c");
+    assert_eq!(selected(&mut view, &model), "c");
     press(&mut view, &model, &[KeyCode::Char('g')]);
-    assert_eq!(chosen(&mut view, &model), "a");
+    assert_eq!(selected(&mut view, &model), "a");
 }
 
 #[test]
@@ -65,29 +65,29 @@ fn a_list_scrolls_no_further_than_it_must() {
     let mut cursor = Cursor::default();
     for (at, top) in [(0, 0), (2, 0), (3, 1), (9, 7), (8, 7), (7, 7), (6, 6), (0, 0)] {
         cursor.move_to(at, &keys);
-        assert_eq!((cursor.place(&keys, 3), cursor.top), (at, top));
+        assert_eq!((cursor.scroll_to_selection(&keys, 3), cursor.top), (at, top));
     }
     // A larger window shows more above, and an empty list nothing.
     cursor.move_to(9, &keys);
-    cursor.place(&keys, 3);
-    cursor.place(&keys, 8);
+    cursor.scroll_to_selection(&keys, 3);
+    cursor.scroll_to_selection(&keys, 8);
     assert_eq!(cursor.top, 2);
-    assert_eq!((cursor.place(&[], 3), cursor.top), (0, 0));
-    assert_eq!(cursor.place(&keys, 0), 0);
+    assert_eq!((cursor.scroll_to_selection(&[], 3), cursor.top), (0, 0));
+    assert_eq!(cursor.scroll_to_selection(&keys, 0), 0);
 }
 
 #[test]
 fn a_filter_is_typed_and_cleared() {
     let (mut view, model) = (view(), model(&["a", "b", "q"]));
     let flow = press(&mut view, &model, &[KeyCode::Char('/'), KeyCode::Char('q')]);
-    assert_eq!((flow, view.filter.as_str(), view.typing), (Flow::GoOn, "q", true));
+    assert_eq!((flow, view.filter.as_str(), view.is_typing), (Flow::Continue, "q", true));
     assert_eq!(view.keys(Pane::Nodes, &model), ["q"]);
     press(&mut view, &model, &[KeyCode::Enter]);
-    assert!(!view.typing && view.filter == "q");
+    assert!(!view.is_typing && view.filter == "q");
     press(&mut view, &model, &[KeyCode::Esc]);
     assert_eq!(view.filter, "");
     press(&mut view, &model, &[KeyCode::Char('/'), KeyCode::Char('x'), KeyCode::Backspace, KeyCode::Esc]);
-    assert!(!view.typing && view.filter.is_empty());
+    assert!(!view.is_typing && view.filter.is_empty());
     let long = vec![KeyCode::Char('ż'); 2 * FILTER_MAX];
     press(&mut view, &model, &[&[KeyCode::Char('/')], long.as_slice()].concat());
     assert!(view.filter.len() <= FILTER_MAX + 'ż'.len_utf8());
@@ -121,7 +121,7 @@ fn q_and_control_c_quit_also_while_a_filter_is_typed() {
     press(&mut view, &model, &[KeyCode::Char('/')]);
     let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
     assert_eq!(view.press(interrupt, &model), Flow::Quit);
-    assert_eq!(view.press(KeyEvent::new(KeyCode::Char('q'), KeyModifiers::CONTROL), &model), Flow::GoOn);
+    assert_eq!(view.press(KeyEvent::new(KeyCode::Char('q'), KeyModifiers::CONTROL), &model), Flow::Continue);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Polls the cluster and sends updates. Every call has the deadline of `--timeout`, except the stream of events.
 
-use super::model::{Question, Update};
+use super::model::{Query, Update};
 use crate::{error::Failure, session::Session};
 use p2p_client::{CallError, Connection, Events};
 use p2p_proto::v1::{
@@ -14,56 +14,57 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep},
 };
 
-/// The source of updates.
-pub(super) struct Source {
+/// Polls the connected node, and turns its responses into updates.
+pub(super) struct Poller {
     connection: Connection,
 }
 
-impl Source {
+impl Poller {
     /// Connects and makes the first calls, so that a lack of permissions is reported at once.
     pub(super) async fn open(session: &Session<'_>) -> Result<(Self, Vec<Update>), Failure> {
         let (connection, nodes) = session.connect_to_any().await?;
-        let asked = async { tokio::try_join!(connection.cluster_status(), connection.list_services()) };
-        let (status, services) = session.response(asked).await?;
-        let source = Self { connection };
-        let stats = source.stats().await;
-        Ok((source, vec![Update::Status(status), Update::Members(nodes), Update::Services(services), stats]))
+        let requests = async { tokio::try_join!(connection.cluster_status(), connection.list_services()) };
+        let (status, services) = session.response(requests).await?;
+        let poller = Self { connection };
+        let stats = poller.stats().await;
+        Ok((poller, vec![Update::Status(status), Update::Members(nodes), Update::Services(services), stats]))
     }
 
     /// The statistics of calls, or why they are missing.
     pub(super) async fn stats(&self) -> Update {
-        let failed = |error: CallError| {
-            Update::Trouble(Question::Stats, Some(format!("no statistics of calls: {error}")))
-        };
-        self.connection.stats("").await.map_or_else(failed, Update::Stats)
+        match self.connection.stats("").await {
+            Ok(stats) => Update::Stats(stats),
+            Err(error) => Update::QueryError(Query::Stats, Some(format!("no statistics of calls: {error}"))),
+        }
     }
 
-    async fn follow_stats(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
+    /// Like the other `follow_*` methods, returns only when the receiver of `updates` is dropped, and then returns `None`.
+    async fn follow_stats(&self, period: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
         loop {
             // Half the usual rate is enough: the statistics cover a minute, and all requests of a client share a rate limit.
-            sleep(2 * every).await;
+            sleep(2 * period).await;
             updates.send(self.stats().await).await.ok()?;
         }
     }
 
-    /// Polls until the receiver of `updates` is dropped, which is also the only reason for which a `follow_*` method returns.
-    pub(super) async fn follow(&self, every: Duration, updates: &mpsc::Sender<Update>) {
+    /// Polls until the receiver of `updates` is dropped.
+    pub(super) async fn follow(&self, period: Duration, updates: &mpsc::Sender<Update>) {
         tokio::select! {
-            _closed = self.follow_cluster(every, updates) => {}
-            _closed = self.follow_stats(every, updates) => {}
-            _closed = self.follow_nodes(every, updates) => {}
-            _closed = self.follow_events(every, updates) => {}
+            _closed = self.follow_cluster(period, updates) => {}
+            _closed = self.follow_stats(period, updates) => {}
+            _closed = self.follow_nodes(period, updates) => {}
+            _closed = self.follow_events(period, updates) => {}
         }
     }
 
-    async fn follow_cluster(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
-        let mut ticks = ticks(every);
+    async fn follow_cluster(&self, period: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
+        let mut ticks = ticks(period);
         let mut wants_status = false;
         loop {
             ticks.tick().await;
             // Status and services take turns, because they change little and all calls of a client share a rate limit.
             wants_status = !wants_status;
-            let trouble = match self.cluster(wants_status).await {
+            let query_error = match self.cluster(wants_status).await {
                 Ok(responses) => {
                     for response in responses {
                         updates.send(response).await.ok()?;
@@ -72,32 +73,32 @@ impl Source {
                 }
                 Err(error) => Some(error.to_string()),
             };
-            updates.send(Update::Trouble(Question::Cluster, trouble)).await.ok()?;
+            updates.send(Update::QueryError(Query::Cluster, query_error)).await.ok()?;
         }
     }
 
-    async fn follow_nodes(&self, every: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
-        let mut ticks = ticks(every);
+    async fn follow_nodes(&self, period: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
+        let mut ticks = ticks(period);
         loop {
             ticks.tick().await;
-            let trouble = self.nodes(updates).await.err().map(|error| error.to_string());
-            updates.send(Update::Trouble(Question::Nodes, trouble)).await.ok()?;
+            let query_error = self.nodes(updates).await.err().map(|error| error.to_string());
+            updates.send(Update::QueryError(Query::Nodes, query_error)).await.ok()?;
         }
     }
 
-    async fn follow_events(&self, pause: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
+    async fn follow_events(&self, retry_delay: Duration, updates: &mpsc::Sender<Update>) -> Option<!> {
         let follow = true;
         loop {
-            let why = match self.connection.events(follow).await {
+            let reason = match self.connection.events(follow).await {
                 Ok(events) => follow_stream(events, updates).await?,
                 Err(error) => error.to_string(),
             };
-            updates.send(Update::Trouble(Question::Events, Some(why))).await.ok()?;
-            sleep(pause).await;
+            updates.send(Update::QueryError(Query::Events, Some(reason))).await.ok()?;
+            sleep(retry_delay).await;
         }
     }
 
-    /// The members as the answering node sees them, and either the status of the cluster or its services.
+    /// The members as the connected node sees them, and either the status of the cluster or its services.
     pub(super) async fn cluster(&self, wants_status: bool) -> Result<[Update; 2], CallError> {
         let connection = &self.connection;
         let other = async {
@@ -111,8 +112,8 @@ impl Source {
         Ok([Update::Members(nodes), other])
     }
 
-    /// Queries the metrics of all nodes with one broadcast: it counts once against the rate limit, and only the answering
-    /// node must be reachable.
+    /// Queries the metrics of all nodes with one broadcast. The rate limit counts that as one call, and only the connected node
+    /// must be reachable.
     pub(super) async fn nodes(&self, updates: &mpsc::Sender<Update>) -> Result<(), CallError> {
         let request = BroadcastRequest {
             method: "p2p.v1.SystemService/GetMetrics".to_owned(),
@@ -128,22 +129,22 @@ impl Source {
         Ok(())
     }
 
-    /// The events that the node has kept, oldest first.
-    pub(super) async fn past(&self) -> Result<Vec<Update>, CallError> {
+    /// The events that the node has retained, oldest first.
+    pub(super) async fn past_events(&self) -> Result<Vec<Update>, CallError> {
         let follow = false;
         let mut events = self.connection.events(follow).await?;
-        let mut past = Vec::new();
+        let mut past_events = Vec::new();
         while let Some(event) = events.next().await? {
-            past.extend(event.event.map(event_update));
+            past_events.extend(event.event.map(event_update));
         }
-        Ok(past)
+        Ok(past_events)
     }
 }
 
 /// Forwards events and returns why the stream ended; `None` if the receiver of `updates` was dropped.
 async fn follow_stream(mut events: Events, updates: &mpsc::Sender<Update>) -> Option<String> {
-    updates.send(Update::EventsAnew).await.ok()?;
-    updates.send(Update::Trouble(Question::Events, None)).await.ok()?;
+    updates.send(Update::EventsRestarted).await.ok()?;
+    updates.send(Update::QueryError(Query::Events, None)).await.ok()?;
     loop {
         match events.next().await {
             Ok(Some(event)) => {
@@ -157,8 +158,8 @@ async fn follow_stream(mut events: Events, updates: &mpsc::Sender<Update>) -> Op
     }
 }
 
-fn ticks(every: Duration) -> tokio::time::Interval {
-    let mut ticks = interval(every);
+fn ticks(period: Duration) -> tokio::time::Interval {
+    let mut ticks = interval(period);
     // Do not make up for missed ticks: a slow cluster would get more calls.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
@@ -190,7 +191,7 @@ mod tests {
     use p2p_proto::v1::CallError as NodeError;
 
     #[test]
-    fn a_node_that_fails_or_answers_nonsense_is_silent_and_says_why() {
+    fn a_failed_or_invalid_response_becomes_an_error_of_the_node() {
         let update = |result| {
             let response =
                 BroadcastResponse { node: "w1".to_owned(), result, ..BroadcastResponse::default() };
@@ -199,9 +200,9 @@ mod tests {
             };
             (node, reply.map(|metrics| metrics.uptime_seconds))
         };
-        let told = GetMetricsResponse { uptime_seconds: 7, ..GetMetricsResponse::default() };
-        let told = broadcast_response::Result::Binary(told.encode_to_vec().into());
-        assert_eq!(update(Some(told)), ("w1".to_owned(), Ok(7)));
+        let metrics = GetMetricsResponse { uptime_seconds: 7, ..GetMetricsResponse::default() };
+        let metrics = broadcast_response::Result::Binary(metrics.encode_to_vec().into());
+        assert_eq!(update(Some(metrics)), ("w1".to_owned(), Ok(7)));
         let error = NodeError { message: "it refuses".to_owned(), ..NodeError::default() };
         let refused = update(Some(broadcast_response::Result::Error(error))).1;
         assert_eq!(refused, Err("it refuses".to_owned()));

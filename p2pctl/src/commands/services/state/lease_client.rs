@@ -12,13 +12,13 @@ use tonic::Status;
 pub(in crate::commands::services) const LEASE_TTL: Duration = Duration::from_secs(15);
 
 /// Some upstreams of one node, and the lease that a deploy has or will take on them.
-pub(in crate::commands::services) struct Leased {
+pub(in crate::commands::services) struct LeaseClient {
     pub(in crate::commands::services) connection: Connection,
     pub(in crate::commands::services) node: NodeId,
     request: LeaseRequest,
 }
 
-impl Leased {
+impl LeaseClient {
     /// `is_forwarded` says that the connected node is a coordinator, which passes the requests on to `node`.
     pub(in crate::commands::services) fn new(
         connection: Connection,
@@ -48,15 +48,15 @@ impl Leased {
         self.request(request).await
     }
 
-    /// Sends a request, again and again while the node is out of reach and may still have the lease.
+    /// Sends a request, and retries it while the node is unreachable and may still hold the lease.
     pub(in crate::commands::services) async fn send(
         &self,
         action: LeaseAction,
     ) -> Result<LeaseResponse, CallError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             match self.send_once(action).await {
-                Err(error) if may_pass(&error) && began.elapsed() < LEASE_TTL => {
+                Err(error) if may_pass(&error) && started_at.elapsed() < LEASE_TTL => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 result => return result,
@@ -64,7 +64,7 @@ impl Leased {
         }
     }
 
-    /// The node's forecast for the other services of the same processes, and the deploys that come first.
+    /// The node's forecast for the other services of the same processes, and the competing deploys whose turn comes first.
     pub(in crate::commands::services) async fn forecast(&self) -> Result<LeaseResponse, CallError> {
         let request = LeaseRequest { check_shared: true, ..self.request.clone() };
         self.request(request).await
