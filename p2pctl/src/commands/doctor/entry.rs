@@ -1,4 +1,4 @@
-//! Asks the connected node for what concerns the whole cluster, and runs the checks on its responses.
+//! The checks that concern the whole cluster. They need only the entry node, to which p2pctl is connected.
 
 use super::DoctorArgs;
 use crate::{
@@ -11,19 +11,18 @@ use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_config::policy::providers;
 use p2p_node::diagnose::{cluster::FINDINGS_MAX, expiry, join_tokens, leases, open_policy, versions};
 use p2p_policy::DefaultAccess;
-use p2p_proto::v1::{Finding, GetPolicyRequest, NodeInfo, ServiceState};
+use p2p_proto::v1::{Finding, GetPolicyRequest, NodeInfo, ServiceState, Stats};
 use p2pctl_edit::policy::Draft;
 use std::{collections::BTreeSet, time::Duration};
 
 /// The number of concurrent requests.
-const AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 /// The maximum number of services without an entry of `providers` that are reported.
 const SERVICES_MAX: usize = 20;
-/// The default for nodes: only expired certificates, because each node itself reports a late renewal.
-const NODES_WITHIN: Duration = Duration::ZERO;
+/// The default of `--expires-within` for nodes: only expired certificates, because each node itself reports a late renewal.
+const NODE_EXPIRY_NOTICE: Duration = Duration::ZERO;
 
-/// The findings for which only the `entry` node is asked: on calls, leases, certificates, join tokens,
-/// versions and the policy.
+/// The findings that need only the `entry` node: on calls, leases, certificates, join tokens, versions and the policy.
 pub(super) async fn findings(
     args: &DoctorArgs,
     entry: &Connection,
@@ -34,8 +33,13 @@ pub(super) async fn findings(
 ) -> Vec<Finding> {
     let all_services = "";
     let stats = waiting("asking for the statistics of calls", entry.stats(all_services)).await;
-    let stats = stats.inspect_err(|error| output.note(&format!("Calls were not examined: {error}")));
-    let stats = stats.unwrap_or_default();
+    let stats = match stats {
+        Ok(stats) => stats,
+        Err(error) => {
+            output.note(&format!("Calls were not examined: {error}"));
+            Stats::default()
+        }
+    };
     if let Some(gap) = stats::gap(stats.missing.len()) {
         output.note(&format!("This report lacks {gap}."));
     }
@@ -46,32 +50,32 @@ pub(super) async fn findings(
              `p2pctl services list` and `p2pctl cluster nodes` show the state of all."
         ));
     }
-    match waiting("asking for leases", ending_leases(entry, session, output, now)).await {
-        Ok(ending) => ending.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
+    match waiting("asking for leases", expiring_leases(entry, session, output, now)).await {
+        Ok(expiring) => expiring.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
-    findings.extend(expiry::of_nodes(nodes, args.expires_within.unwrap_or(NODES_WITHIN), now));
+    findings.extend(expiry::of_nodes(nodes, args.expires_within.unwrap_or(NODE_EXPIRY_NOTICE), now));
     // No access token may list join tokens, and each attempt would be a denial in the audit log.
     if let Some(within) = args.expires_within
         && session.global().token.is_none()
     {
-        match waiting("asking for join tokens", ending_join_tokens(entry, within, now)).await {
-            Ok(ending) => findings.extend(ending),
+        match waiting("asking for join tokens", expiring_join_tokens(entry, within, now)).await {
+            Ok(expiring) => findings.extend(expiring),
             Err(error) => output.note(&format!("Join tokens were not examined: {error}")),
         }
     }
     findings.extend(versions::too_old(nodes));
     findings.extend(versions::mixed(nodes));
-    match waiting("asking for the policy", too_open(entry)).await {
-        Ok(wide) => findings.extend(wide),
+    match waiting("asking for the policy", policy_findings(entry)).await {
+        Ok(about_policy) => findings.extend(about_policy),
         Err(error) => output.note(&format!("The policy was not examined: {error}")),
     }
     findings
 }
 
-/// Reports the leases that run out, at the nodes with an instance that does not serve. The requests go through `entry`, and so
-/// reach nodes behind NAT.
-async fn ending_leases(
+/// Reports the leases that expire soon. A healthy instance keeps its lease, so only the nodes with such
+/// an instance are examined. The requests go through `entry`, and so reach nodes behind NAT.
+async fn expiring_leases(
     entry: &Connection,
     session: &Session<'_>,
     output: &Output,
@@ -83,7 +87,7 @@ async fn ending_leases(
         .map(|provider| provider.node_id)
         .collect();
     let requests = nodes.iter().map(|node| async move { (node, entry.list_services_at(node).await) });
-    let mut responses = stream::iter(requests).buffered(AT_ONCE);
+    let mut responses = stream::iter(requests).buffered(CONCURRENT_REQUESTS);
     let mut findings = Vec::new();
     while let Some((node, response)) = responses.next().await {
         let services = response.unwrap_or_else(|error| {
@@ -91,14 +95,14 @@ async fn ending_leases(
             output.note(&printable(&format!("Leases at {node} were not examined: {error}")));
             Vec::new()
         });
-        for found in services
+        for finding in services
             .iter()
             .flat_map(|service| &service.upstreams)
             .filter_map(|upstream| leases::ending(node, upstream, now))
         {
             // A pattern is listed with each of its services.
-            if !findings.contains(&found) {
-                findings.push(found);
+            if !findings.contains(&finding) {
+                findings.push(finding);
             }
         }
     }
@@ -107,7 +111,7 @@ async fn ending_leases(
 
 /// Reports the join tokens of `entry` that expire within the given time. Finds nothing unless `entry` is a
 /// coordinator and the caller an admin.
-async fn ending_join_tokens(
+async fn expiring_join_tokens(
     entry: &Connection,
     within: Duration,
     now: i64,
@@ -121,8 +125,8 @@ async fn ending_join_tokens(
     }
 }
 
-/// The findings about the policy that `entry` holds.
-async fn too_open(entry: &Connection) -> Result<Vec<Finding>, CallError> {
+/// Reports where the policy of `entry` is too open: wide rules, and services that any node may provide.
+async fn policy_findings(entry: &Connection) -> Result<Vec<Finding>, CallError> {
     let policy = entry.policy(GetPolicyRequest::default()).await?;
     let Ok(draft) = Draft::new(&policy.document) else { return Ok(Vec::new()) };
     let mut findings = wide_rules(&draft);

@@ -2,17 +2,17 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `entry` | asks the connected node for what concerns the whole cluster |
-//! | `survey` | asks each node for its clock, its own findings, and the members that it reaches |
-//! | `clocks` `legs` | problems that only show by comparing the responses of all nodes |
+//! | `entry` | the checks of the whole cluster, which need only the connected node (the entry node) |
+//! | `survey` | gets from each node its clock, its own findings, and the members that it reaches |
+//! | `clocks` `reachability` | problems that appear only when the responses of all nodes are compared |
 //! | `local` | the caller's files and token |
 //!
 //! All other checks are in `p2p_node::diagnose`.
 
 mod clocks;
 mod entry;
-mod legs;
 mod local;
+mod reachability;
 mod survey;
 
 use crate::{
@@ -66,17 +66,17 @@ pub(crate) struct DoctorArgs {
     /// with this option, and an access token that was issued for a week or less only in the last third of its
     /// lifetime. An admin who is connected to a coordinator also sees that coordinator's join tokens, if they
     /// were issued for more than a week, have uses left, and have no successor
-    #[arg(long, value_name = "TIME", value_parser = within)]
+    #[arg(long, value_name = "TIME", value_parser = parse_within)]
     expires_within: Option<Duration>,
 }
 
-fn within(text: &str) -> Result<Duration, String> {
+fn parse_within(text: &str) -> Result<Duration, String> {
     p2p_config::parse_duration(text).map_err(|error| error.to_string())
 }
 
 /// A finding in structured output.
 #[derive(Serialize)]
-struct Rated<'a> {
+struct RatedFinding<'a> {
     check: &'a str,
     subject: &'a str,
     what: &'a str,
@@ -87,12 +87,12 @@ struct Rated<'a> {
 
 /// The structured output.
 #[derive(Serialize)]
-struct Report<'a> {
-    items: Vec<Rated<'a>>,
+struct DoctorReport<'a> {
+    items: Vec<RatedFinding<'a>>,
     not_examined: &'a [String],
 }
 
-/// What was found in the cluster, and where.
+/// The findings in the cluster, and which nodes were examined.
 #[derive(Default)]
 struct Examination {
     findings: Vec<Finding>,
@@ -113,23 +113,23 @@ impl Examination {
 /// Runs the verb.
 pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let now = unix_now();
-    let mut findings = local::of_files(session, args.expires_within, now)?;
+    let mut findings = local::expiring_files(session, args.expires_within, now)?;
     if let Some(within) = args.expires_within
         && let Some(lifetime) = session.token()?.and_then(|token| token.lifetime())
     {
-        findings.extend(local::of_token(&lifetime, within, now));
+        findings.extend(local::expiring_token(&lifetime, within, now));
     }
     findings.extend(session.global().key.as_deref().and_then(local::readable_key));
-    let cluster = match of_cluster(args, session, output, now).await {
+    let cluster = match examine_cluster(args, session, output, now).await {
         Ok(cluster) => cluster,
-        // An expired file may be the reason why no node answers.
+        // An expired file may be the reason why no node responds.
         Err(failure) if !findings.is_empty() => {
             output.note(&format!("No node was examined: {}", failure.message));
             Examination::default()
         }
         Err(failure) => return Err(failure),
     };
-    // This host may have no node that was examined, so p2pctl checks itself whether other files hide those of the package.
+    // No examined node may be on this host, so p2pctl itself checks whether other files hide the files of the package.
     if !cluster.findings.iter().any(|finding| finding.check == "installation") {
         let hidden = p2p_node::diagnose::node::hidden_package();
         findings.extend(hidden.map(|finding| Finding { subject: "this host".to_owned(), ..finding }));
@@ -138,21 +138,22 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
     print(&Examination { findings, ..cluster }, output)
 }
 
-/// The only findings to report if the entry node is evicted or cut off, since what it believes of the others is then wrong.
-fn of_isolated_entry(survey: &survey::Survey) -> Option<Vec<Finding>> {
+/// The only findings to report if the entry node is evicted or cut off, since its view of the other nodes is then wrong. `None`
+/// if the entry node is not isolated.
+fn isolation_findings(survey: &survey::Survey) -> Option<Vec<Finding>> {
     let own: Vec<&Finding> =
         survey.findings.iter().filter(|finding| finding.subject == survey.entry).collect();
     if let Some(&evicted) = own.iter().find(|finding| finding.check == "evicted") {
         return Some(vec![evicted.clone()]);
     }
     let response = survey.responses.iter().find(|response| response.node == survey.entry)?;
-    let mut findings = vec![legs::cut_off(&response.examined)?];
+    let mut findings = vec![reachability::cut_off(&response.examined)?];
     findings.extend(own.into_iter().cloned());
     Some(findings)
 }
 
-/// Names the nodes that run, but could not be asked.
-fn note_unasked(survey: &survey::Survey, output: &Output) {
+/// Names the nodes that run, but could not be examined with the caller's credentials.
+fn print_skipped_nodes(survey: &survey::Survey, output: &Output) {
     for (reason, nodes) in &survey.skipped {
         output.note(&format!("Not examined, because {reason}: {}", first_few(nodes)));
     }
@@ -165,7 +166,7 @@ fn note_unasked(survey: &survey::Survey, output: &Output) {
 }
 
 /// Examines the cluster and each of its nodes.
-async fn of_cluster(
+async fn examine_cluster(
     args: &DoctorArgs,
     session: &Session<'_>,
     output: &Output,
@@ -176,20 +177,20 @@ async fn of_cluster(
     let mut findings = entry::findings(args, &entry, &nodes, session, output, now).await;
 
     let survey = waiting("asking every node", survey::survey(session, &entry, &nodes)).await?;
-    if let Some(mut findings) = of_isolated_entry(&survey) {
+    if let Some(mut findings) = isolation_findings(&survey) {
         // The entry may be cut off because it refuses all the others.
         findings.extend(survey.findings.into_iter().filter(versions::is_about_too_old));
         findings.extend(versions::too_old(&nodes));
         return Ok(Examination::new(findings, vec![survey.entry], &nodes));
     }
-    note_unasked(&survey, output);
-    findings.extend(clocks::apart(&survey.clocks()));
+    print_skipped_nodes(&survey, output);
+    findings.extend(clocks::find_skew(&survey.clocks()));
     let coordinators = nodes.iter().filter(|node| node.role == p2p_types::Role::Coordinator.as_str());
     let coordinators: Vec<_> = coordinators.map(|node| node.node_id.as_str()).collect();
-    findings.extend(legs::broken(&survey.seen(), &coordinators));
-    // Several nodes may report the same about a third.
+    findings.extend(reachability::broken_connections(&survey.views(), &coordinators));
+    // Several nodes may report the same finding about a third node.
     for finding in survey.findings {
-        if !findings.iter().any(|known| says_the_same(known, &finding)) {
+        if !findings.iter().any(|known| is_same_finding(known, &finding)) {
             findings.push(finding);
         }
     }
@@ -202,17 +203,17 @@ async fn of_cluster(
         findings.push(nobody_examined());
     }
     let examined: Vec<String> = survey.responses.into_iter().map(|response| response.node).collect();
-    Ok(Examination::new(one_per_silent_node(findings, &examined), examined, &nodes))
+    Ok(Examination::new(merge_findings_of_silent_nodes(findings, &examined), examined, &nodes))
 }
 
-/// Whether two findings read alike. Only those of the cluster's statistics have a severity and a summary.
-fn says_the_same(a: &Finding, b: &Finding) -> bool {
+/// Whether two findings read alike. Ignores the severity and the summary, which only the findings from statistics have.
+fn is_same_finding(a: &Finding, b: &Finding) -> bool {
     a.check == b.check && a.subject == b.subject && a.what == b.what && a.why == b.why && a.fix == b.fix
 }
 
-/// Merges the findings about a node that does not respond, which several checks notice. The first finding stays, and gains what
-/// other nodes see of its port.
-fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
+/// Merges the findings about a node that does not respond, which several checks notice. The first finding stays, and gains the
+/// other nodes' reports on the node's port.
+fn merge_findings_of_silent_nodes(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
     let is_about_silence = |finding: &Finding| {
         ["node_down", "node_unreachable", "unreachable_leg", "not_examined"].contains(&finding.check.as_str())
             && !examined.contains(&finding.subject)
@@ -222,34 +223,35 @@ fn one_per_silent_node(findings: Vec<Finding>, examined: &[String]) -> Vec<Findi
         .filter(|finding| versions::is_about_too_old(finding))
         .map(|finding| finding.subject.clone())
         .collect();
-    let mut kept: Vec<Finding> = Vec::new();
+    let mut merged: Vec<Finding> = Vec::new();
     for finding in findings {
         // A member that is too old only seems silent, because it is refused.
         let is_about_absence = is_about_silence(&finding) || finding.check == "node_absent";
         if is_about_absence && too_old.contains(&finding.subject) {
             continue;
         }
-        let first = kept.iter_mut().find(|first| first.subject == finding.subject && is_about_silence(first));
+        let first =
+            merged.iter_mut().find(|first| first.subject == finding.subject && is_about_silence(first));
         match first {
             Some(first) if is_about_silence(&finding) => {
                 if finding.check == "unreachable_leg" && first.check != "node_unreachable" {
                     first.what = format!("{}; {}", first.what, finding.what);
                 }
             }
-            Some(_) | None => kept.push(finding),
+            Some(_) | None => merged.push(finding),
         }
     }
     // A silent node is suspect for a few seconds before it is down. The other findings say more about it.
-    let silent: Vec<String> = kept
+    let silent: Vec<String> = merged
         .iter()
         .filter(|finding| is_about_silence(finding))
         .map(|finding| finding.subject.clone())
         .collect();
-    kept.retain(|finding| finding.check != "node_suspect" || !silent.contains(&finding.subject));
-    kept
+    merged.retain(|finding| finding.check != "node_suspect" || !silent.contains(&finding.subject));
+    merged
 }
 
-/// The finding if no node was examined: the absence of others then proves nothing.
+/// The finding if no node was examined: the absence of other findings then proves nothing.
 fn nobody_examined() -> Finding {
     Finding {
         check: "not_examined".into(),
@@ -266,7 +268,7 @@ fn exit(findings: &[Finding]) -> Exit {
 fn print(examination: &Examination, output: &Output) -> Outcome {
     let Examination { findings, examined, not_examined } = examination;
     if output.format().is_structured() {
-        let rated = findings.iter().map(|Finding { check, subject, what, why, fix, .. }| Rated {
+        let rated = findings.iter().map(|Finding { check, subject, what, why, fix, .. }| RatedFinding {
             check,
             subject,
             what,
@@ -274,7 +276,8 @@ fn print(examination: &Examination, output: &Output) -> Outcome {
             fix,
             severity: severity(check),
         });
-        output.object("Findings", &Report { items: rated.collect(), not_examined }, |_| String::new())?;
+        output
+            .object("Findings", &DoctorReport { items: rated.collect(), not_examined }, |_| String::new())?;
     } else {
         output.data(&text(findings, examined, output))?;
     }
@@ -287,7 +290,7 @@ fn text(findings: &[Finding], examined: &[String], output: &Output) -> String {
     }
     let block = |finding: &Finding| {
         let mut lines = Table::lines("");
-        // A finding about a service goes on with those about its instances, each of which gets a line.
+        // A finding about a service continues with the findings about its instances, each of which gets a line.
         let what = finding.what.replace("; the instance ", "\nthe instance ");
         let mut label = finding.subject.as_str();
         for line in what.split('\n') {
@@ -316,13 +319,13 @@ mod tests {
             fix: "start it".to_owned(),
             ..Finding::default()
         };
-        let shown = text(&[finding], &[], &Output::new(Format::Table));
+        let rendered = text(&[finding], &[], &Output::new(Format::Table));
         let expected = [
             "api    it has no provider",
             "  and  the instance a is failing: x",
             "  and  the instance b is failing: y",
         ];
-        assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), expected);
+        assert_eq!(rendered.lines().take(3).collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -337,8 +340,8 @@ mod tests {
         };
         let unreachable = finding("unreachable_leg", "w-1");
         let only_suspect = finding("node_suspect", "w-2");
-        let found = vec![finding("node_suspect", "w-1"), unreachable.clone(), only_suspect.clone()];
-        assert_eq!(one_per_silent_node(found, &[]), [unreachable, only_suspect]);
+        let findings = vec![finding("node_suspect", "w-1"), unreachable.clone(), only_suspect.clone()];
+        assert_eq!(merge_findings_of_silent_nodes(findings, &[]), [unreachable, only_suspect]);
     }
 
     #[test]
@@ -374,9 +377,9 @@ worker-2  its certificate expires
 
     #[test]
     fn the_time_reads_as_configuration_files_write_it() {
-        assert_eq!(within("30d"), Ok(Duration::from_secs(30 * 86_400)));
+        assert_eq!(parse_within("30d"), Ok(Duration::from_secs(30 * 86_400)));
         for bad in ["", "d", "-1d", "1M"] {
-            assert!(within(bad).is_err(), "{bad:?}");
+            assert!(parse_within(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -16,14 +16,15 @@ use std::{
 
 /// The validity of the admin's certificate in days, the default of `certs generate`.
 const ADMIN_DAYS: u32 = 3650;
-/// The node's group may read the CA's certificate by its name. Keys are private by their own mode.
+/// The mode of the directory. The node's group may open the CA's certificate by its name, but not list the directory. Keys are
+/// private by their own mode.
 pub(super) const DIRECTORY_MODE: u32 = 0o710;
 /// The name of the admin, and the prefix of its files.
 const ADMIN: &str = "admin";
 /// The temporary directory for new certificates, which is then renamed as a whole.
-const UNFINISHED: &str = ".certs.new";
+const STAGING_DIRECTORY: &str = ".certs.new";
 
-/// Loads the node's identity; none if it has neither certificate nor key.
+/// Loads the node's identity; `None` if the node has neither certificate nor key.
 ///
 /// An expired certificate is accepted, because the node renews it at start.
 pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<NodeIdentity>, Failure> {
@@ -33,8 +34,8 @@ pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<
     }
     let expected = Expected::of(&settings.config);
     match NodeIdentity::load(files, &expected, UnixTime::now()) {
-        Err(error) if let Some(then) = error.valid_at() => {
-            NodeIdentity::load(files, &expected, then).map(Some).map_err(unusable)
+        Err(error) if let Some(valid_time) = error.valid_at() => {
+            NodeIdentity::load(files, &expected, valid_time).map(Some).map_err(unusable)
         }
         loaded => loaded.map(Some).map_err(unusable),
     }
@@ -67,7 +68,7 @@ pub(super) struct NewCluster<'a> {
 impl NewCluster<'_> {
     /// Issues certificates for the node and an admin, from the CA beside them, which is created if it is missing. In an empty
     /// directory, all files appear atomically.
-    pub(super) fn make(
+    pub(super) fn create(
         &self,
         settings: &Settings,
         files: &IdentityFiles,
@@ -75,25 +76,25 @@ impl NewCluster<'_> {
     ) -> Result<(), Failure> {
         let directory = directory(&files.cert);
         let all = [&files.cert, &files.key, &files.ca_cert, &files.ca_key];
-        let together = all.iter().all(|file| file.parent() == Some(directory));
-        if !together || !is_empty(directory) {
+        let are_in_one_directory = all.iter().all(|file| file.parent() == Some(directory));
+        if !are_in_one_directory || !is_empty(directory) {
             self.issue(settings, files)?;
-            return give(files, owners);
+            return set_owner(files, owners);
         }
-        let unfinished = directory.with_file_name(UNFINISHED);
-        let failed =
+        let staging = directory.with_file_name(STAGING_DIRECTORY);
+        let cannot_write =
             |error: io::Error| Failure::other(format!("cannot write {}: {error}", directory.display()));
-        if unfinished.exists() {
-            fs::remove_dir_all(&unfinished).map_err(failed)?;
+        if staging.exists() {
+            fs::remove_dir_all(&staging).map_err(cannot_write)?;
         }
-        owners.owned(Some(DIRECTORY_MODE)).directory(&unfinished)?;
-        let moved = |file: &PathBuf| unfinished.join(file.file_name().unwrap_or_default());
-        let [cert, key, ca_cert, ca_key] = all.map(moved);
-        let new = IdentityFiles { cert, key, ca_cert, ca_key };
-        self.issue(settings, &new)?;
-        give(&new, owners)?;
+        owners.owned_by_node(Some(DIRECTORY_MODE)).create_directory(&staging)?;
+        let in_staging = |file: &PathBuf| staging.join(file.file_name().unwrap_or_default());
+        let [cert, key, ca_cert, ca_key] = all.map(in_staging);
+        let staged = IdentityFiles { cert, key, ca_cert, ca_key };
+        self.issue(settings, &staged)?;
+        set_owner(&staged, owners)?;
         let sync = || File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all();
-        fs::rename(&unfinished, directory).and_then(|()| sync()).map_err(failed)
+        fs::rename(&staging, directory).and_then(|()| sync()).map_err(cannot_write)
     }
 
     /// Creates what is missing of the CA, the node's certificate and the admin's.
@@ -107,7 +108,8 @@ impl NewCluster<'_> {
             has_join_token: false,
             sans: self.names.clone(),
         };
-        // If possible, the node's certificate comes last: once it exists, a later run considers this step done.
+        // If possible, the node's certificate comes last: once it exists, a later run considers this step done. Without a CA that
+        // is not possible, because `ensure` creates the CA, which the admin's certificate needs.
         let has_ca = ca_exists(files);
         if has_ca {
             issue_admin_once(files)?;
@@ -131,14 +133,14 @@ fn issue_admin_once(files: &IdentityFiles) -> Result<(), Failure> {
     issue_admin(&request, UnixTime::now()).map(drop).map_err(|error| Failure::other(error.to_string()))
 }
 
-/// Makes the node the owner of its certificates and keys. Those of the admin still belong to root.
-pub(super) fn give(files: &IdentityFiles, owners: Owners) -> Result<(), Failure> {
-    existing_files(files).iter().try_for_each(|file| owners.owned(None).file(file))
+/// Makes the node's user the owner of the node's certificates and keys. The admin's files still belong to root.
+pub(super) fn set_owner(files: &IdentityFiles, owners: Owners) -> Result<(), Failure> {
+    existing_files(files).iter().try_for_each(|file| owners.owned_by_node(None).apply_to_file(file))
 }
 
 /// Whether the node owns its certificates and keys.
-pub(super) fn are_given(files: &IdentityFiles, owners: Owners) -> bool {
-    existing_files(files).iter().all(|file| owners.owned(None).hold(file))
+pub(super) fn have_owner(files: &IdentityFiles, owners: Owners) -> bool {
+    existing_files(files).iter().all(|file| owners.owned_by_node(None).are_set_on(file))
 }
 
 fn existing_files(files: &IdentityFiles) -> Vec<PathBuf> {
@@ -156,7 +158,7 @@ fn directory(file: &Path) -> &Path {
 }
 
 /// Describes a certificate in the output.
-pub(super) fn described(spiffe: &SpiffeId) -> String {
+pub(super) fn describe(spiffe: &SpiffeId) -> String {
     format!("{} {} of cluster {}", spiffe.role, spiffe.name, spiffe.cluster)
 }
 
@@ -165,8 +167,8 @@ pub(super) fn connect_as_node(settings: &Settings, files: &IdentityFiles) -> Res
     let identity =
         find(settings, files)?.ok_or_else(|| Failure::other("the node's certificate is missing"))?;
     let scheme = if settings.config.https_enabled { "https" } else { "http" };
-    let endpoint = format!("{scheme}://{}", settings.reached()).parse();
-    let mut options = ConnectOptions::new(endpoint.map_err(|why| Failure::other(format!("{why}")))?);
+    let endpoint = format!("{scheme}://{}", settings.local_address()).parse();
+    let mut options = ConnectOptions::new(endpoint.map_err(|reason| Failure::other(format!("{reason}")))?);
     options.tls = Some(identity.peer_client_config());
     Ok(options)
 }

@@ -23,41 +23,43 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     /// Tries the addresses in the token until one leads to its coordinator.
-    pub(super) async fn find(token: &JoinToken, patience: Duration) -> Result<Self, Failure> {
-        let mut first = None;
+    pub(super) async fn find(token: &JoinToken, step_timeout: Duration) -> Result<Self, Failure> {
+        let mut first_failure = None;
         for seed in &token.coordinators {
-            let what = format!("looking for the coordinator at {seed}");
-            match waiting(&what, reach(token, seed, patience)).await {
+            let activity = format!("looking for the coordinator at {seed}");
+            match waiting(&activity, connect_to_seed(token, seed, step_timeout)).await {
                 Ok(coordinator) => return Ok(coordinator),
-                Err(failure) => first = first.or(Some(failure)),
+                Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
         }
-        Err(first.unwrap_or_else(|| Failure::usage("the join token names no coordinator")))
+        Err(first_failure.unwrap_or_else(|| Failure::usage("the join token names no coordinator")))
     }
 
-    /// Redeems the token, and writes the node's certificate, key and CA certificate to their files. Before that, `mark` gets
-    /// whether the node is ephemeral, which is also returned.
+    /// Redeems the token, and writes the node's certificate, key and CA certificate to their files. Returns whether the node is
+    /// ephemeral, and passes that to `record_ephemeral` before the files are written.
     pub(super) async fn enrol(
         &self,
         token: &JoinToken,
         joining: &mut Joining,
         mut other_addresses: impl Iterator<Item = SocketAddr>,
-        mark: impl FnOnce(bool) -> Result<(), Failure>,
+        record_ephemeral: impl FnOnce(bool) -> Result<(), Failure>,
     ) -> Result<bool, Failure> {
-        let files = |error: EnrolledError| Failure::other(error.to_string());
-        let key = joining.prepare(token).map_err(files)?;
+        let file_failure = |error: EnrolledError| Failure::other(error.to_string());
+        let key = joining.prepare(token).map_err(file_failure)?;
         let response = loop {
             let response = self.connection.enroll(joining.request(token, &key));
             match waiting("waiting for the certificate", response).await {
+                // The coordinator cannot reach this host at the advertised address, so the request is repeated with the next
+                // address.
                 Err(error)
                     if error.detail(Joining::UNREACHABLE).is_some()
                         && joining.next_address(&mut other_addresses) => {}
-                response => break response.map_err(|error| self.refused(&error))?,
+                response => break response.map_err(|error| self.enrolment_failure(&error))?,
             }
         };
         let is_ephemeral = response.ephemeral();
-        mark(is_ephemeral)?;
-        joining.install(token, key, &response.into(), UnixTime::now()).map_err(files)?;
+        record_ephemeral(is_ephemeral)?;
+        joining.install(token, key, &response.into(), UnixTime::now()).map_err(file_failure)?;
         Ok(is_ephemeral)
     }
 
@@ -71,7 +73,7 @@ impl Coordinator {
         self.connection.check_join_token(request).await.is_ok_and(|response| response.would_replace)
     }
 
-    fn refused(&self, error: &CallError) -> Failure {
+    fn enrolment_failure(&self, error: &CallError) -> Failure {
         let message = format!("the coordinator at {} refused: {error}", self.address);
         match error.kind() {
             ErrorKind::Denied | ErrorKind::Unauthenticated => Failure::denied(message).hint(
@@ -92,29 +94,32 @@ impl Coordinator {
     }
 }
 
-/// Why a coordinator has not answered a member.
+/// Why a coordinator has not responded to a member.
 #[derive(Debug)]
-pub(super) struct Unanswered {
+pub(super) struct CoordinatorError {
     pub(super) message: String,
-    pub(super) reason: Option<Distrust>,
+    /// Why the TLS handshake has failed, if one side has distrusted the other.
+    pub(super) distrust: Option<Distrust>,
 }
 
-impl Unanswered {
+impl CoordinatorError {
     fn other(message: impl Into<String>) -> Self {
-        Self { message: message.into(), reason: None }
+        Self { message: message.into(), distrust: None }
     }
 }
 
-/// The members, as the coordinator at `address` tells them to the node with this `identity`.
+/// The members, as the coordinator at `address` lists them for the node with this `identity`.
 pub(super) async fn members(
     address: SocketAddr,
     identity: &NodeIdentity,
-    patience: Duration,
-) -> Result<Vec<NodeInfo>, Unanswered> {
-    let endpoint =
-        address.to_string().parse().map_err(|error| Unanswered::other(format!("{address}: {error}")))?;
+    step_timeout: Duration,
+) -> Result<Vec<NodeInfo>, CoordinatorError> {
+    let endpoint = address
+        .to_string()
+        .parse()
+        .map_err(|error| CoordinatorError::other(format!("{address}: {error}")))?;
     let mut options = ConnectOptions::new(endpoint);
-    options.timeout = patience;
+    options.timeout = step_timeout;
     options.role = Some(Role::Coordinator);
     // As between nodes, because the coordinator's certificate may lack the token's address.
     options.tls = Some(identity.peer_client_config());
@@ -122,9 +127,9 @@ pub(super) async fn members(
     match listed.await {
         Ok(members) => Ok(members),
         Err(CallError::Connection(ConnectError::Tls { sentence, distrust, .. })) => {
-            Err(Unanswered { message: sentence, reason: distrust })
+            Err(CoordinatorError { message: sentence, distrust })
         }
-        Err(error) => Err(Unanswered::other(error.to_string())),
+        Err(error) => Err(CoordinatorError::other(error.to_string())),
     }
 }
 
@@ -132,45 +137,50 @@ pub(super) async fn members(
 pub(super) async fn check_accepted(
     addresses: Vec<SocketAddr>,
     identity: &NodeIdentity,
-    patience: Duration,
-) -> Result<(), Unanswered> {
-    let mut first = None;
+    step_timeout: Duration,
+) -> Result<(), CoordinatorError> {
+    let mut first_failure = None;
     for address in addresses {
-        match members(address, identity, patience).await {
+        match members(address, identity, step_timeout).await {
             Ok(_) => return Ok(()),
-            Err(error) if error.reason == Some(Distrust::Revoked) => return Err(error),
-            Err(error) => first = first.or(Some(error)),
+            Err(error) if error.distrust == Some(Distrust::Revoked) => return Err(error),
+            Err(error) => first_failure = first_failure.or(Some(error)),
         }
     }
-    Err(first.unwrap_or_else(|| Unanswered::other("the coordinator's name does not resolve")))
+    Err(first_failure.unwrap_or_else(|| CoordinatorError::other("the coordinator's name does not resolve")))
 }
 
-/// The addresses of those coordinators in `token` whose names resolve.
-pub(super) async fn addresses(token: &JoinToken, patience: Duration) -> Vec<SocketAddr> {
+/// The addresses of the coordinators in `token`. Names that do not resolve are skipped.
+pub(super) async fn addresses(token: &JoinToken, step_timeout: Duration) -> Vec<SocketAddr> {
     let mut addresses = Vec::new();
     for seed in &token.coordinators {
-        addresses.extend(resolve(seed, patience).await.unwrap_or_default());
+        addresses.extend(resolve(seed, step_timeout).await.unwrap_or_default());
     }
     addresses
 }
 
-async fn reach(token: &JoinToken, seed: &SeedAddress, patience: Duration) -> Result<Coordinator, Failure> {
-    let mut first = None;
-    for address in resolve(seed, patience).await? {
-        match connect(token, address, patience).await {
+/// Tries each address of `seed`. If all fail, returns the first failure.
+async fn connect_to_seed(
+    token: &JoinToken,
+    seed: &SeedAddress,
+    step_timeout: Duration,
+) -> Result<Coordinator, Failure> {
+    let mut first_failure = None;
+    for address in resolve(seed, step_timeout).await? {
+        match connect(token, address, step_timeout).await {
             Ok(connection) => return Ok(Coordinator { address, connection }),
-            Err(failure) => first = first.or(Some(failure)),
+            Err(failure) => first_failure = first_failure.or(Some(failure)),
         }
     }
-    Err(first.unwrap_or_else(|| unresolved(seed, "it has no address")))
+    Err(first_failure.unwrap_or_else(|| unresolved(seed, "it has no address")))
 }
 
-async fn resolve(seed: &SeedAddress, patience: Duration) -> Result<Vec<SocketAddr>, Failure> {
+async fn resolve(seed: &SeedAddress, step_timeout: Duration) -> Result<Vec<SocketAddr>, Failure> {
     let name = match &seed.host {
         SeedHost::Ip(ip) => return Ok(vec![SocketAddr::new(*ip, seed.port)]),
         SeedHost::Name(name) => name,
     };
-    match timeout(patience, lookup_host((name.as_str(), seed.port))).await {
+    match timeout(step_timeout, lookup_host((name.as_str(), seed.port))).await {
         Ok(Ok(addresses)) => {
             Ok(addresses.inspect(|address| p2p_transport::connect::record_resolved(name, *address)).collect())
         }
@@ -179,31 +189,38 @@ async fn resolve(seed: &SeedAddress, patience: Duration) -> Result<Vec<SocketAdd
     }
 }
 
-fn unresolved(seed: &SeedAddress, why: &str) -> Failure {
+fn unresolved(seed: &SeedAddress, reason: &str) -> Failure {
     let host = match &seed.host {
         SeedHost::Ip(ip) => ip.to_string(),
         SeedHost::Name(name) => name.clone(),
     };
-    Failure::unreachable(format!("the coordinator's name {host} does not resolve on this host ({why})"))
+    Failure::unreachable(format!("the coordinator's name {host} does not resolve on this host ({reason})"))
         .hint(&format!("Fix DNS or /etc/hosts, so that `getent hosts {host}` prints its address"))
 }
 
-async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> Result<Connection, Failure> {
-    let tcp = timeout(patience, p2p_transport::connect::connect_to_node(address)).await;
+/// Connects to `address` with TLS, and accepts only the coordinator that `token` pins.
+async fn connect(
+    token: &JoinToken,
+    address: SocketAddr,
+    step_timeout: Duration,
+) -> Result<Connection, Failure> {
+    // A plain TCP connection comes first, so that a closed port gets advice of its own.
+    let tcp = timeout(step_timeout, p2p_transport::connect::connect_to_node(address)).await;
     match tcp.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
         Ok(stream) => drop(stream),
-        Err(error) => return Err(closed(address, &error, patience)),
+        Err(error) => return Err(tcp_failure(address, &error, step_timeout)),
     }
     let verifier = PinnedCoordinator::new(token);
     let tls = verifier.client_config().map_err(|error| Failure::other(error.to_string()))?;
-    let endpoint = address.to_string().parse().map_err(|why| Failure::other(format!("{address}: {why}")))?;
+    let endpoint =
+        address.to_string().parse().map_err(|reason| Failure::other(format!("{address}: {reason}")))?;
     let mut options = ConnectOptions::new(endpoint);
     options.tls = Some(tls);
-    options.timeout = patience;
+    options.timeout = step_timeout;
     match (crate::session::connect(&options).await, verifier.take_refusal()) {
         (Ok(connection), _) => Ok(connection),
-        (Err(_), Some(refused)) => Err(Failure::untrusted(format!(
-            "{address} is not the coordinator that the join token is for: {refused}. Nothing was sent"
+        (Err(_), Some(refusal)) => Err(Failure::untrusted(format!(
+            "{address} is not the coordinator that the join token is for: {refusal}. Nothing was sent"
         ))
         .hint("Is the token from this cluster, and does no proxy terminate TLS?")),
         (Err(error @ ConnectError::Stalled { .. }), None) => {
@@ -219,9 +236,9 @@ async fn connect(token: &JoinToken, address: SocketAddr, patience: Duration) -> 
 }
 
 /// The failure to open a TCP connection.
-fn closed(address: SocketAddr, error: &io::Error, patience: Duration) -> Failure {
+fn tcp_failure(address: SocketAddr, error: &io::Error, step_timeout: Duration) -> Failure {
     let port = address.port();
-    let seconds = patience.as_secs_f64();
+    let seconds = step_timeout.as_secs_f64();
     if error.kind() == io::ErrorKind::ConnectionRefused {
         return Failure::unreachable(format!(
             "the coordinator's port is closed: {address} refuses connections"

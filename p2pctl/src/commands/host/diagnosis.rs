@@ -3,9 +3,9 @@
 #[cfg(target_os = "linux")]
 use super::impersonate::as_node;
 use super::{
-    install_root::{CONFIG, InstallRoot, preflight_of},
+    install_root::{CONFIG_FILE, InstallRoot, preflight_of},
     rights::USER,
-    service::Process,
+    service::NodeProcess,
 };
 use p2p_config::Config;
 use rustix::{
@@ -18,13 +18,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What to say instead of a connection error, if this host is set up and its node does not run.
+/// The message that replaces a connection error, if this host is set up and its node does not run.
 pub(crate) fn why_stopped() -> Option<String> {
-    if !Path::new(CONFIG).exists() || Process::find(&InstallRoot::THIS_HOST).ok()?.is_some() {
+    if !Path::new(CONFIG_FILE).exists() || NodeProcess::find(&InstallRoot::THIS_HOST).ok()?.is_some() {
         return None;
     }
     let errors = match load() {
-        Ok(config) => preflight_of(Path::new(CONFIG), config, None).ok()?.errors,
+        Ok(config) => preflight_of(Path::new(CONFIG_FILE), config, None).ok()?.errors,
         Err(errors) => errors,
     };
     let advice = if errors.is_empty() {
@@ -37,7 +37,7 @@ pub(crate) fn why_stopped() -> Option<String> {
 
 /// Loads the configuration of this host's node, without overrides from the environment or `--set`.
 fn load() -> Result<Config, Vec<String>> {
-    let loaded = Config::load(Path::new(CONFIG), std::iter::empty(), &[]);
+    let loaded = Config::load(Path::new(CONFIG_FILE), std::iter::empty(), &[]);
     loaded.map_err(|all| all.errors.iter().map(ToString::to_string).collect())
 }
 
@@ -48,10 +48,10 @@ pub(super) fn denied_files(config: &Config) -> Vec<String> {
     let loads_as_root = load().is_ok();
     let errors = as_node(|| {
         let mut errors = Vec::new();
-        if let Err(of_loading) = load()
+        if let Err(load_errors) = load()
             && loads_as_root
         {
-            errors.extend(of_loading);
+            errors.extend(load_errors);
         }
         for path in &files {
             if File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
@@ -92,7 +92,7 @@ fn is_unwritable(file: &Path) -> bool {
     // With "./" before it, a bare file name has a parent, too.
     let file = Path::new(".").join(file);
     let tested = if file.exists() { file.as_path() } else { file.parent().unwrap_or(&file) };
-    // /dev/stderr is another file for the node.
+    // A path such as /dev/stderr leads to another file in the node's process, so it cannot be tested here.
     !file.starts_with("/dev")
         && accessat(CWD, tested, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
 }

@@ -1,7 +1,7 @@
 //! `p2pctl p2p-host`, which `p2p-host.socket` runs as root for each request of the node.
 //!
-//! The node's user may be in an attacker's hands. So a request can change only the block in `/etc/hosts`, within our names and
-//! addresses, and load a table that has no parameters.
+//! An attacker may control the node's user. So a request can do only two things: change the node's block in `/etc/hosts`, within
+//! the reserved names and addresses, and load an nftables table that has no parameters.
 
 use crate::{
     error::{Exit, Failure, Outcome},
@@ -19,7 +19,7 @@ use std::{
     thread,
 };
 
-/// How often a change of `/etc/hosts` begins anew because another program has changed the file meanwhile.
+/// How often a change of `/etc/hosts` starts again because another program has changed the file meanwhile.
 const REWRITES_MAX: usize = 10;
 
 /// Writes the node's names to /etc/hosts, and loads its nftables table
@@ -33,7 +33,8 @@ pub(crate) struct HelperArgs {
 /// Runs the verb.
 pub(crate) fn run(args: &HelperArgs) -> Outcome {
     if args.undo {
-        undo(false)?;
+        let dry_run = false;
+        undo(dry_run)?;
         return Ok(Exit::Success);
     }
     let response: Response = serve().map_err(|error| format!("{error:#}"));
@@ -48,7 +49,8 @@ fn serve() -> Result<()> {
             if let Some(entry) = entries.iter().find(|entry| !entry.has_valid_address()) {
                 bail!("{} is not an address for names", entry.address);
             }
-            write_names(&entries, false).map(drop)
+            let dry_run = false;
+            write_names(&entries, dry_run).map(drop)
         }
         Request::LoadTable => change_tables(&syn_mark::ruleset()),
     }
@@ -95,6 +97,7 @@ fn write_names(entries: &[Entry], dry_run: bool) -> Result<bool> {
         }
         Ok(after != before)
     };
+    // `Interrupted` means that another program has changed the file meanwhile.
     let mut written = write();
     for _ in 0..REWRITES_MAX {
         if !written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
@@ -112,8 +115,8 @@ fn change_tables(script: &str) -> Result<()> {
         }
         output => output.context("cannot run nft")?,
     };
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "nft: {}", complaint.lines().next().unwrap_or("it has failed"));
+    let stderr_text = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "nft: {}", stderr_text.lines().next().unwrap_or("it has failed"));
     Ok(())
 }
 

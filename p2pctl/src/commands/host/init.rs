@@ -3,13 +3,13 @@
 use super::{
     HostOptions, certificates,
     certificates::NewCluster,
-    install_root::{CERTIFICATES, CONFIG, InstallRoot},
+    install_root::{CERTIFICATES, CONFIG_FILE, InstallRoot},
     leave::PURGE_WARNING,
     options::NodeOptions,
     rights::Owners,
-    settings::{Draft, Settings},
+    settings::{DraftSettings, Settings},
     setup::{Setup, dialled_address, summary},
-    steps::Summary,
+    steps::NodeSummary,
 };
 use crate::{
     context::Context,
@@ -50,9 +50,9 @@ pub(crate) struct InitArgs {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &InitArgs, output: &Output) -> Outcome {
-    let mut setup = Setup::begin(&args.host, "init", output)?;
+    let mut setup = Setup::new(&args.host, "init", output)?;
     let outcome = set_up(args, &mut setup).await;
-    outcome.map_err(|failure| setup.steps.stopped(failure))
+    outcome.map_err(|failure| setup.steps.with_progress(failure))
 }
 
 /// Each step skips what exists already. With --dry-run, the steps only say what they would change.
@@ -87,7 +87,7 @@ async fn set_up(args: &InitArgs, setup: &mut Setup<'_>) -> Outcome {
 
     // 3. The configuration, and the node itself.
     setup.write_configuration(&settings, owners)?;
-    // A new cluster has no member that the node must reach before it counts as ready.
+    // A new cluster has no member that the node must reach before it is ready.
     let other_nodes = 0;
     let is_running = setup.start_service(&settings, other_nodes).await?;
     let node = summary(&setup.install_root, &settings, &cluster).await;
@@ -118,7 +118,7 @@ async fn create_certificates(
     names.extend(args.sans.iter().cloned());
     let holders = if certificates::ca_exists(&files) { "node and admin" } else { "CA, node and admin" };
     if !setup.steps.dry_run() {
-        NewCluster { id: cluster, names }.make(settings, &files, owners)?;
+        NewCluster { id: cluster, names }.create(settings, &files, owners)?;
     }
     let directory = setup.install_root.at(CERTIFICATES);
     setup.steps.changed("certificate", format!("{holders} of cluster {cluster} in {}", directory.display()))
@@ -126,7 +126,7 @@ async fn create_certificates(
 
 /// The existing configuration, or a new one for a coordinator. Fails if this host is a worker.
 fn load_settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure> {
-    let draft = Draft {
+    let draft = DraftSettings {
         role: Role::Coordinator,
         node: None,
         coordinator_addresses: Vec::new(),
@@ -139,15 +139,17 @@ fn load_settings(args: &InitArgs, setup: &Setup<'_>) -> Result<Settings, Failure
     match settings.role() {
         Role::Coordinator => Ok(settings),
         Role::Worker | Role::Admin | Role::TokenSigner => {
-            let message =
-                format!("this host is already a worker (see {})", setup.install_root.at(CONFIG).display());
+            let message = format!(
+                "this host is already a worker (see {})",
+                setup.install_root.at(CONFIG_FILE).display()
+            );
             Err(Failure::other(message)
                 .hint_unchanged(&format!("Nothing was changed. To create a cluster here, run `p2pctl leave --purge` first. {PURGE_WARNING}")))
         }
     }
 }
 
-/// The cluster of this host, from its certificate or its CA. Fails if it is not the requested one.
+/// The cluster of this host, from its certificate or its CA. Fails if `--cluster-id` names another cluster.
 fn cluster_id(
     args: &InitArgs,
     identity: Option<&NodeIdentity>,
@@ -156,14 +158,14 @@ fn cluster_id(
     let known =
         identity.map(NodeIdentity::cluster_id).cloned().or_else(|| certificates::cluster_of_ca(files));
     match (known, &args.cluster_id) {
-        (Some(known), Some(asked)) if known != *asked => {
-            Err(Failure::other(format!("this host already belongs to cluster {known}, not to {asked}"))
+        (Some(known), Some(requested)) if known != *requested => {
+            Err(Failure::other(format!("this host already belongs to cluster {known}, not to {requested}"))
                 .hint_unchanged(&format!(
                     "Nothing was changed. `p2pctl leave --purge` removes it from there. {PURGE_WARNING}"
                 )))
         }
         (Some(known), _) => Ok(known),
-        (None, Some(asked)) => Ok(asked.clone()),
+        (None, Some(requested)) => Ok(requested.clone()),
         (None, None) => Ok(DEFAULT_CLUSTER_ID.parse().expect("the default is a valid id")),
     }
 }
@@ -187,13 +189,13 @@ fn require_names(
 }
 
 /// Saves a context for the cluster's admin. Returns the flags that p2pctl needs to use it, each after a space.
-fn save_context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> Result<String, Failure> {
+fn save_context(setup: &mut Setup<'_>, settings: &Settings, node: &NodeSummary) -> Result<String, Failure> {
     // Below --root, the files are for another host.
     if !setup.install_root.is_this_host() {
         return Ok(String::new());
     }
     let name = &node.cluster_id;
-    let endpoint = settings.reached().to_string();
+    let endpoint = settings.local_address().to_string();
     let context = Context::of_admin(name, Some(endpoint), &setup.install_root.at(CERTIFICATES));
     // The context of another cluster with this name is never replaced.
     if let Some(context) = &context
@@ -205,19 +207,19 @@ fn save_context(setup: &mut Setup<'_>, settings: &Settings, node: &Summary) -> R
     }
     let is_change = !context.as_ref().is_some_and(Context::is_saved);
     if setup.steps.dry_run() {
-        setup.steps.settled("context", is_change, name.as_str())?;
+        setup.steps.record_change_if("context", is_change, name.as_str())?;
         return Ok(String::new());
     }
     // There is no context without a home directory, or on a coordinator that joined, which has no admin certificate.
     let Some(is_current) = context.and_then(|context| context.remember(setup.steps.output())) else {
         return Ok(String::new());
     };
-    setup.steps.settled("context", is_change, name.as_str())?;
+    setup.steps.record_change_if("context", is_change, name.as_str())?;
     Ok(if is_current { String::new() } else { format!(" --context {name}") })
 }
 
 /// The next steps, with commands to paste. `flags` connect p2pctl to the new cluster.
-fn next_steps(node: &Summary, flags: &str) -> String {
+fn next_steps(node: &NodeSummary, flags: &str) -> String {
     let sudo = if std::env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
     format!(
         "\nTo add a host, create a join token here:\n\n  {sudo}p2pctl{flags} cluster join-token create --node HOST\n\nand use it there:\n\n  \

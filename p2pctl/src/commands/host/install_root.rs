@@ -9,15 +9,16 @@ use p2p_node::app::preflight::{self, Context, PreflightResult};
 use std::path::{Path, PathBuf};
 
 /// The configuration file.
-pub(super) const CONFIG: &str = "/etc/p2p/node.yaml";
+pub(super) const CONFIG_FILE: &str = "/etc/p2p/node.yaml";
 /// The working directory of the unit, where relative paths start.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/p2p";
-/// The state directory; the unit overrides the one in the configuration.
-pub(super) const STATE: &str = "/var/lib/p2p-node";
+/// The state directory. The unit overrides the configuration's `state_directory` with it.
+pub(super) const STATE_DIRECTORY: &str = "/var/lib/p2p-node";
 /// Where systemd looks for programs (`systemd.exec(5)`, "Environment Variables in Spawned Processes").
-const PROGRAMS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+const PROGRAM_DIRECTORIES: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
-/// The file system of this host, or of another one below a directory.
+/// The file system of this host, or of another host below a directory.
 #[derive(Clone, Debug)]
 pub(super) struct InstallRoot {
     root: Option<PathBuf>,
@@ -26,7 +27,7 @@ pub(super) struct InstallRoot {
 impl InstallRoot {
     pub(super) const THIS_HOST: Self = Self { root: None };
 
-    /// The place selected by the options. Setting up this host requires root; with `--root`, owning the files is enough.
+    /// The root that the options select. Setting up this host requires the user root; with `--root`, owning the files is enough.
     pub(super) fn of(options: &HostOptions, verb: &str) -> Result<Self, Failure> {
         Self::for_user(options, verb, rustix::process::geteuid().is_root())
     }
@@ -41,17 +42,17 @@ impl InstallRoot {
         }
     }
 
-    /// Whether it is the host that p2pctl runs on.
+    /// Whether this is the host that p2pctl runs on.
     pub(super) fn is_this_host(&self) -> bool {
         self.root.is_none()
     }
 
-    /// The directory with its file system, if that is not `/`.
+    /// The directory of `--root`, if one was given.
     pub(super) fn root(&self) -> Option<&Path> {
         self.root.as_deref()
     }
 
-    /// The actual path of a file that is `path` on the host itself.
+    /// The actual path of a file that is `path` on the host itself. A relative `path` starts at the unit's working directory.
     pub(super) fn at(&self, path: impl AsRef<Path>) -> PathBuf {
         let absolute = Path::new(CONFIG_DIRECTORY).join(path);
         match &self.root {
@@ -60,12 +61,12 @@ impl InstallRoot {
         }
     }
 
-    /// The `--file` flag with which `p2pctl config` changes this configuration, instead of that of the host it runs on.
+    /// The `--file` flag that makes `p2pctl config` change this root's configuration. Empty for this host, which is the default.
     pub(super) fn config_flag(&self) -> String {
         if self.is_this_host() {
             String::new()
         } else {
-            format!(" --file {}", crate::output::quoted_path(&self.at(CONFIG)))
+            format!(" --file {}", crate::output::quoted_path(&self.at(CONFIG_FILE)))
         }
     }
 
@@ -78,12 +79,12 @@ impl InstallRoot {
 
     /// Fails unless the daemon is installed where the unit finds it.
     pub(super) fn require_daemon(&self) -> Result<(), Failure> {
-        if PROGRAMS.iter().any(|directory| self.at(directory).join("p2p-node").is_file()) {
+        if PROGRAM_DIRECTORIES.iter().any(|directory| self.at(directory).join("p2p-node").is_file()) {
             return Ok(());
         }
-        let beside = std::env::current_exe().ok().map(|exe| exe.with_file_name("p2p-node"));
-        let beside = beside.filter(|path| path.is_file());
-        let program = beside.map_or_else(|| "p2p-node".to_owned(), |path| quoted_path(&path));
+        let beside_p2pctl = std::env::current_exe().ok().map(|exe| exe.with_file_name("p2p-node"));
+        let beside_p2pctl = beside_p2pctl.filter(|path| path.is_file());
+        let program = beside_p2pctl.map_or_else(|| "p2p-node".to_owned(), |path| quoted_path(&path));
         let target = self.at("/usr/local/bin");
         Err(Failure::not_found("p2p-node is not installed on this host").hint_unchanged(&format!(
             "Nothing was changed. Install the package, or `install -m 0755 {program} {}/`",
@@ -92,20 +93,20 @@ impl InstallRoot {
     }
 }
 
-/// Runs the node's preflight on the configuration at `path`: for this host's node with the directories of its unit, for any
-/// other from the current directory.
+/// Runs the node's preflight checks on the configuration at `path`. The configuration of this host's node is checked with the
+/// directories of its unit, and any other from the current directory.
 pub(crate) fn preflight_of(
     path: &Path,
     mut config: Config,
     mut previous: Option<Config>,
 ) -> Result<PreflightResult, Failure> {
-    let real = |path: &Path| path.canonicalize().ok();
-    let is_of_this_host = real(path).is_some_and(|path| real(Path::new(CONFIG)) == Some(path));
+    let canonical = |path: &Path| path.canonicalize().ok();
+    let is_of_this_host = canonical(path).is_some_and(|path| canonical(Path::new(CONFIG_FILE)) == Some(path));
     if !is_of_this_host {
         return Ok(preflight::check(&config, previous.as_ref(), Context::Unknown));
     }
     for config in previous.iter_mut().chain([&mut config]) {
-        config.state_directory = STATE.into();
+        config.state_directory = STATE_DIRECTORY.into();
     }
     let enter = |directory: &Path| {
         std::env::set_current_dir(directory)
@@ -140,17 +141,17 @@ mod tests {
     #[test]
     fn a_host_below_a_directory_has_its_files_there() {
         let install_root = below(Path::new("/srv/image"));
-        assert_eq!(install_root.at(CONFIG), Path::new("/srv/image/etc/p2p/node.yaml"));
+        assert_eq!(install_root.at(CONFIG_FILE), Path::new("/srv/image/etc/p2p/node.yaml"));
         assert_eq!(
             install_root.at("certs/a.pem"),
             Path::new("/srv/image/etc/p2p/certs/a.pem"),
             "as the unit reads it"
         );
-        assert_eq!(InstallRoot { root: None }.at(STATE), Path::new(STATE));
+        assert_eq!(InstallRoot { root: None }.at(STATE_DIRECTORY), Path::new(STATE_DIRECTORY));
     }
 
     #[test]
-    fn a_host_without_the_daemon_is_told_where_it_belongs() {
+    fn a_missing_daemon_is_reported_with_its_install_path() {
         let root = tempfile::tempdir().expect("a directory");
         let failure = below(root.path()).require_daemon().expect_err("nothing there");
         assert!(failure.message.contains("/usr/local/bin/`"), "{}", failure.message);
@@ -178,7 +179,7 @@ mod tests {
     #[test]
     fn the_unit_reads_what_is_written_here() {
         let unit = include_str!("../../../../deploy/systemd/p2p-node.service");
-        assert!(unit.contains(&format!("--config {CONFIG} --set state_directory={STATE}\n")));
+        assert!(unit.contains(&format!("--config {CONFIG_FILE} --set state_directory={STATE_DIRECTORY}\n")));
         assert!(unit.contains(&format!("WorkingDirectory={CONFIG_DIRECTORY}\n")));
         assert!(unit.contains(&format!("ReadWritePaths=-{CERTIFICATES}\n")));
     }
@@ -188,15 +189,16 @@ mod tests {
     fn the_package_looks_at_what_the_unit_looks_at_before_it_restarts_a_node() {
         let unit = include_str!("../../../../deploy/systemd/p2p-node.service");
         let postinst = include_str!("../../../../deploy/package/postinst");
-        let check = format!("p2p-node --config {CONFIG} --set state_directory={STATE} --check\n");
-        assert!(unit.contains(&format!("\nExecStart=p2p-node --config {CONFIG} ")));
+        let check =
+            format!("p2p-node --config {CONFIG_FILE} --set state_directory={STATE_DIRECTORY} --check\n");
+        assert!(unit.contains(&format!("\nExecStart=p2p-node --config {CONFIG_FILE} ")));
         assert!(!unit.contains("\nExecStartPre="), "its failure would be restarted for ever");
         assert!(postinst.contains(&format!(" {check}")));
     }
 
     /// The verbs that the package's script passes to systemd on a host with a running node, if `--check` of the new release
     /// exits with `code`. The script gets `argument`, and finds the `programs`.
-    fn asked_of(programs: &str, argument: &str, code: u8) -> String {
+    fn systemd_calls_of(programs: &str, argument: &str, code: u8) -> String {
         let host = tempfile::tempdir().expect("a directory");
         // Stubs for systemd's commands. The shell writes them, because a file that another thread has open for writing cannot be
         // run.
@@ -218,20 +220,20 @@ mod tests {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    fn asked_by_an_upgrade(code: u8) -> String {
-        asked_of("systemctl deb-systemd-invoke", "configure", code)
+    fn systemd_calls_of_an_upgrade(code: u8) -> String {
+        systemd_calls_of("systemctl deb-systemd-invoke", "configure", code)
     }
 
     #[test]
     fn the_rpm_restarts_a_node_without_the_tools_of_debian() {
-        assert!(asked_of("systemctl", "2", 0).contains("systemctl try-restart"));
-        assert!(!asked_of("systemctl", "2", 78).contains("restart"));
+        assert!(systemd_calls_of("systemctl", "2", 0).contains("systemctl try-restart"));
+        assert!(!systemd_calls_of("systemctl", "2", 78).contains("restart"));
     }
 
     #[test]
     fn only_a_configuration_that_is_refused_keeps_the_old_release() {
-        assert!(!asked_by_an_upgrade(78).contains("restart"));
-        assert!(asked_by_an_upgrade(0).contains("try-restart"));
-        assert!(asked_by_an_upgrade(1).contains("try-restart"), "systemd-run fails so without D-Bus");
+        assert!(!systemd_calls_of_an_upgrade(78).contains("restart"));
+        assert!(systemd_calls_of_an_upgrade(0).contains("try-restart"));
+        assert!(systemd_calls_of_an_upgrade(1).contains("try-restart"), "systemd-run fails so without D-Bus");
     }
 }

@@ -3,12 +3,12 @@
 use super::{
     HostOptions, certificates,
     coordinator::{self, Coordinator},
-    install_root::{CONFIG, InstallRoot, STATE},
+    install_root::{CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     leave::{PURGE_WARNING, has_root_key},
     options::NodeOptions,
     rights::Owners,
-    service::Manager,
-    settings::{Draft, Settings},
+    service::ServiceManager,
+    settings::{DraftSettings, Settings},
     setup::{Setup, summary},
 };
 use crate::{
@@ -29,7 +29,7 @@ use p2p_types::{
 };
 use std::time::Duration;
 
-/// As many as the configuration takes.
+/// The most `coordinator_addresses` that the configuration accepts.
 const COORDINATOR_ADDRESSES_MAX: usize = 64;
 
 /// Joins this host to a cluster as a new node, with a join token
@@ -66,16 +66,17 @@ pub(crate) struct JoinArgs {
     host: HostOptions,
 }
 
-/// Runs the verb. `patience` is the time limit of each step towards the coordinator.
-pub(crate) async fn run(args: &JoinArgs, patience: Duration, output: &Output) -> Outcome {
-    let mut setup = Setup::begin(&args.host, "join", output)?;
-    let outcome = set_up(args, patience, &mut setup).await;
-    outcome.map_err(|failure| setup.steps.stopped(failure))
+/// Runs the verb. `step_timeout` is the time limit of each step towards the coordinator.
+pub(crate) async fn run(args: &JoinArgs, step_timeout: Duration, output: &Output) -> Outcome {
+    let mut setup = Setup::new(&args.host, "join", output)?;
+    let outcome = set_up(args, step_timeout, &mut setup).await;
+    outcome.map_err(|failure| setup.steps.with_progress(failure))
 }
 
-async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> Outcome {
-    // 1. The identity of the node. With a certificate, it needs no token any more, as with --join of p2p-node.
-    let token = read(&args.join_token);
+async fn set_up(args: &JoinArgs, step_timeout: Duration, setup: &mut Setup<'_>) -> Outcome {
+    // 1. The identity of the node. A node that has a certificate needs no token, as with --join of p2p-node, so an invalid token
+    // is not yet an error.
+    let token = read_token(&args.join_token);
     let mut node = args.node.clone();
     node.outbound_only = args.outbound_only;
     let mut settings = match (Settings::existing(&setup.install_root, &node)?, &token) {
@@ -96,17 +97,17 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     let (cluster, owners) = match (&identity, token) {
         (Some(identity), Err(failure)) => {
             warn_unchecked(identity, &failure.message, setup);
-            keep(identity, &settings, setup)?
+            keep_certificate(identity, &settings, setup)?
         }
         (Some(identity), Ok(token)) => {
             check_same_node(&token, identity, &files)?;
-            check_key_is_current(&token, identity, &files, setup, patience).await?;
+            check_key_is_current(&token, identity, &files, setup, step_timeout).await?;
             setup.steps.output().note("The join token was not used: this host already has its certificate.");
-            keep(identity, &settings, setup)?
+            keep_certificate(identity, &settings, setup)?
         }
         (None, token) => {
             let token = token?;
-            let (coordinator, owners) = enrol(&token, patience, &settings, setup).await?;
+            let (coordinator, owners) = enrol(&token, step_timeout, &settings, setup).await?;
             // With its certificate, the node can list the members, so a new configuration gets the addresses of all
             // coordinators.
             if settings.is_new()
@@ -114,7 +115,7 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
                 && let Some(identity) = certificates::find(&settings, &files)?
             {
                 let mut draft = draft(&token, setup);
-                match coordinator::members(coordinator.address, &identity, patience).await {
+                match coordinator::members(coordinator.address, &identity, step_timeout).await {
                     Ok(members) => {
                         add_coordinators(&mut draft.coordinator_addresses, members, &settings.config.node_id)
                     }
@@ -132,14 +133,15 @@ async fn set_up(args: &JoinArgs, patience: Duration, setup: &mut Setup<'_>) -> O
     // 3. The configuration, and the node itself.
     setup.write_configuration(&settings, owners)?;
     if settings.config.outbound_only {
-        super::proxy::keep(setup)?;
+        super::proxy::save_for_node(setup)?;
     }
+    // The node must see at least its coordinator before it is ready.
     let other_nodes = 1;
-    let runs = setup.start_service(&settings, other_nodes).await?;
+    let is_running = setup.start_service(&settings, other_nodes).await?;
     let node = summary(&setup.install_root, &settings, &cluster).await;
     let outcome = setup.steps.finish(&node, &node.to_string());
     if !setup.steps.dry_run() {
-        setup.print_how_to_start(runs);
+        setup.print_how_to_start(is_running);
         if setup.install_root.is_this_host() {
             leave_dev(setup.steps.output());
         }
@@ -158,7 +160,7 @@ fn leave_dev(output: &Output) {
     }
 }
 
-fn read(source: &TokenSource) -> Result<JoinToken, Failure> {
+fn read_token(source: &TokenSource) -> Result<JoinToken, Failure> {
     source.read()?.parse().map_err(|reason| Failure::usage(format!("not a join token: {reason}")))
 }
 
@@ -178,7 +180,7 @@ fn check_same_node(token: &JoinToken, identity: &NodeIdentity, files: &IdentityF
             "this host already is {} {}, but the join token is for {}",
             own.role,
             own.name,
-            bearer(token)
+            token_holder(token)
         );
         let purge = format!("To join as that node, run `p2pctl leave --purge` first. {PURGE_WARNING}");
         let advice = if own.role == Role::Coordinator && token.node.as_ref() == Some(&own.name) {
@@ -195,22 +197,22 @@ fn check_same_node(token: &JoinToken, identity: &NodeIdentity, files: &IdentityF
     Ok(())
 }
 
-/// Fails if `token` is meant to replace this node's key, or the cluster has revoked that key. If the coordinator cannot tell,
-/// this only warns: a script that runs at each boot must not depend on it.
+/// Fails if `token` is meant to replace this node's key, or the cluster has revoked that key. If the coordinator cannot confirm
+/// either, this only warns: a script that runs at each boot must not depend on the coordinator.
 async fn check_key_is_current(
     token: &JoinToken,
     identity: &NodeIdentity,
     files: &IdentityFiles,
     setup: &Setup<'_>,
-    patience: Duration,
+    step_timeout: Duration,
 ) -> Result<(), Failure> {
     let install_root = &setup.install_root;
     let own = identity.spiffe();
-    let unchecked = |why: &str| {
-        warn_unchecked(identity, why, setup);
+    let warn_and_continue = |reason: &str| {
+        warn_unchecked(identity, reason, setup);
         Ok(())
     };
-    let addresses = match Coordinator::find(token, patience).await {
+    let addresses = match Coordinator::find(token, step_timeout).await {
         Ok(coordinator) if coordinator.would_replace(token, &own.name).await => {
             let failure = Failure::other(
                 "the join token is meant to replace this node's key, but `join` replaces no file",
@@ -222,23 +224,25 @@ async fn check_key_is_current(
         }
         Ok(coordinator) => vec![coordinator.address],
         // A rotation of the CA outdates the token's pins, but not the roots that this host trusts.
-        Err(failure) if failure.exit == Exit::Denied => coordinator::addresses(token, patience).await,
-        Err(failure) => return unchecked(&failure.message),
+        Err(failure) if failure.exit == Exit::Denied => coordinator::addresses(token, step_timeout).await,
+        Err(failure) => return warn_and_continue(&failure.message),
     };
     let rejoin = how_to_rejoin(identity, files, install_root);
-    let Err(error) = coordinator::check_accepted(addresses, identity, patience).await else { return Ok(()) };
-    let why = error.message;
-    match error.reason {
+    let Err(error) = coordinator::check_accepted(addresses, identity, step_timeout).await else {
+        return Ok(());
+    };
+    let reason = error.message;
+    match error.distrust {
         Some(Distrust::Revoked) => {
-            Err(Failure::denied(format!("{} was evicted or replaced: {why}", own.name))
+            Err(Failure::denied(format!("{} was evicted or replaced: {reason}", own.name))
                 .hint_unchanged(&format!("Nothing was changed. {rejoin}")))
         }
-        Some(Distrust::OtherCa) => unchecked(&format!(
-            "{why}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
+        Some(Distrust::OtherCa) => warn_and_continue(&format!(
+            "{reason}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
              again. {rejoin}"
         )),
-        // An expired certificate is among these, because the node recovers from that by itself.
-        Some(Distrust::WrongName) | None => unchecked(&why),
+        // This includes an expired certificate, from which the node recovers by itself.
+        Some(Distrust::WrongName) | None => warn_and_continue(&reason),
     }
 }
 
@@ -262,9 +266,9 @@ fn how_to_rejoin(identity: &NodeIdentity, files: &IdentityFiles, install_root: &
     }
 }
 
-fn warn_unchecked(identity: &NodeIdentity, why: &str, setup: &Setup<'_>) {
+fn warn_unchecked(identity: &NodeIdentity, reason: &str, setup: &Setup<'_>) {
     let node = &identity.spiffe().name;
-    setup.steps.output().note(&format!("warning: cannot check for an eviction of {node}: {why}"));
+    setup.steps.output().note(&format!("warning: cannot check for an eviction of {node}: {reason}"));
 }
 
 /// Advice on which files to remove, so that `join` makes a new key. The root's key is never among them.
@@ -278,7 +282,7 @@ fn how_to_replace(files: &IdentityFiles, install_root: &InstallRoot) -> String {
     }
     let old: Vec<String> = old.iter().map(|file| quoted(&file.to_string_lossy())).collect();
     let remove = format!("rm {}", old.join(" "));
-    if Manager::of(install_root) == Manager::Systemd {
+    if ServiceManager::of(install_root) == ServiceManager::Systemd {
         format!("Run `systemctl stop p2p-node; {remove}`, and repeat this command")
     } else {
         format!("Stop the node if it runs. Run `{remove}`, and repeat this command")
@@ -287,7 +291,7 @@ fn how_to_replace(files: &IdentityFiles, install_root: &InstallRoot) -> String {
 
 /// Keeps the existing certificate, after checking the port and creating the directories. Returns the certificate's cluster, and
 /// the owners of the node's files.
-fn keep(
+fn keep_certificate(
     identity: &NodeIdentity,
     settings: &Settings,
     setup: &mut Setup<'_>,
@@ -303,56 +307,56 @@ fn keep(
 /// Gets a new certificate, after all checks that change nothing.
 async fn enrol(
     token: &JoinToken,
-    patience: Duration,
+    step_timeout: Duration,
     settings: &Settings,
     setup: &mut Setup<'_>,
 ) -> Result<(Coordinator, Owners), Failure> {
     require_coordinator_addresses(settings, token, &setup.install_root)?;
     settings.require_renewable(&setup.install_root)?;
     // Detected as the node itself does at start: from the route to the coordinator.
-    let advertised = advertise::addresses(&settings.config, settings.listens()).await;
+    let advertised = advertise::addresses(&settings.config, settings.listen_address()).await;
     let mut joining = joining(settings, setup, &advertised);
     joining.check(token, UnixTime::now()).map_err(|error| Failure::usage(error.to_string()))?;
-    setup.steps.checked("token", described(token))?;
-    let coordinator = Coordinator::find(token, patience).await?;
+    setup.steps.checked("token", describe_token(token))?;
+    let coordinator = Coordinator::find(token, step_timeout).await?;
     setup.steps.checked("coordinator", format!("{} answers, and matches the token", coordinator.address))?;
     // Held open until the coordinator has connected back.
-    let listening = setup.reserve_port(settings)?;
-    let reached = if settings.config.outbound_only {
+    let reserved_port = setup.reserve_port(settings)?;
+    let address_detail = if settings.config.outbound_only {
         "others will reach it through relays".to_owned()
     } else {
         format!("others will dial {}", joining.advertise)
     };
-    setup.steps.checked("address", reached)?;
+    setup.steps.checked("address", address_detail)?;
     let owners = setup.create_directories()?;
     let mut membership = None;
     if !setup.steps.dry_run() {
-        let state = setup.install_root.at(STATE);
+        let state = setup.install_root.at(STATE_DIRECTORY);
         // Records in the state directory whether the node is ephemeral.
-        let mark = |is_ephemeral| {
-            let made = marks::set_ephemeral(&state, Some(is_ephemeral))
+        let record_ephemeral = |is_ephemeral| {
+            let created_file = marks::set_ephemeral(&state, Some(is_ephemeral))
                 .map_err(|error| Failure::other(format!("cannot write in {}: {error}", state.display())))?;
-            match made {
-                Some(path) => owners.owned(None).file(&path),
+            match created_file {
+                Some(path) => owners.owned_by_node(None).apply_to_file(&path),
                 None => Ok(()),
             }
         };
         // `joining` has the first address.
         let other_addresses = advertised.into_iter().skip(1);
-        let is_ephemeral = coordinator.enrol(token, &mut joining, other_addresses, mark).await?;
-        certificates::give(&joining.files, owners)?;
-        membership = Some(described_membership(settings.config.ephemeral.unwrap_or(is_ephemeral)));
+        let is_ephemeral = coordinator.enrol(token, &mut joining, other_addresses, record_ephemeral).await?;
+        certificates::set_owner(&joining.files, owners)?;
+        membership = Some(describe_membership(settings.config.ephemeral.unwrap_or(is_ephemeral)));
     }
-    drop(listening);
-    let made = format!("{} {} of cluster {}", token.role, joining.node, token.cluster);
-    setup.steps.changed("certificate", made)?;
-    if let Some(words) = membership {
-        setup.steps.checked("membership", words)?;
+    drop(reserved_port);
+    let description = format!("{} {} of cluster {}", token.role, joining.node, token.cluster);
+    setup.steps.changed("certificate", description)?;
+    if let Some(description) = membership {
+        setup.steps.checked("membership", description)?;
     }
     Ok((coordinator, owners))
 }
 
-fn described_membership(is_ephemeral: bool) -> &'static str {
+fn describe_membership(is_ephemeral: bool) -> &'static str {
     if is_ephemeral {
         "ephemeral: nobody misses it once it has stopped"
     } else {
@@ -360,7 +364,7 @@ fn described_membership(is_ephemeral: bool) -> &'static str {
     }
 }
 
-/// Adds the other coordinators, so that the node `own` also finds its cluster without that of the token.
+/// Adds the addresses of the other coordinators, so that the node `own` also finds its cluster without the token's coordinator.
 fn add_coordinators(addresses: &mut Vec<String>, members: Vec<NodeInfo>, own: &NodeId) {
     let coordinators = members.into_iter().filter(|member| {
         member.role == Role::Coordinator.as_str()
@@ -376,8 +380,8 @@ fn add_coordinators(addresses: &mut Vec<String>, members: Vec<NodeInfo>, own: &N
 }
 
 /// The settings of the new node that the token contains.
-fn draft(token: &JoinToken, setup: &Setup<'_>) -> Draft {
-    Draft {
+fn draft(token: &JoinToken, setup: &Setup<'_>) -> DraftSettings {
+    DraftSettings {
         role: token.role,
         node: token.node.clone(),
         coordinator_addresses: token.coordinators.iter().map(ToString::to_string).collect(),
@@ -388,7 +392,7 @@ fn draft(token: &JoinToken, setup: &Setup<'_>) -> Draft {
 /// The request for a certificate. The certificate names the `advertised` addresses, unless the node is outbound-only.
 fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::SocketAddr]) -> Joining {
     let config = &settings.config;
-    let advertise = advertised.first().copied().unwrap_or(settings.listens());
+    let advertise = advertised.first().copied().unwrap_or(settings.listen_address());
     let ips: Vec<San> = if config.outbound_only {
         Vec::new()
     } else {
@@ -404,7 +408,7 @@ fn joining(settings: &Settings, setup: &Setup<'_>, advertised: &[std::net::Socke
     }
 }
 
-/// Fails if an existing configuration names no other node: this one would start without its cluster.
+/// Fails if an existing configuration names no other node, because this node would start without its cluster.
 fn require_coordinator_addresses(
     settings: &Settings,
     token: &JoinToken,
@@ -414,7 +418,7 @@ fn require_coordinator_addresses(
         return Ok(());
     }
     let addresses: Vec<String> = token.coordinators.iter().map(|address| format!("\"{address}\"")).collect();
-    Err(Failure::usage(format!("{CONFIG} names no other node in coordinator_addresses")).hint_unchanged(&format!(
+    Err(Failure::usage(format!("{CONFIG_FILE} names no other node in coordinator_addresses")).hint_unchanged(&format!(
         "Nothing was changed. `p2pctl config set coordinator_addresses '[{}]'{}` adds the coordinator of the join token",
         addresses.join(", "),
         install_root.config_flag()
@@ -422,12 +426,12 @@ fn require_coordinator_addresses(
 }
 
 /// Whom the token is for, as in "a worker" or "worker w-1".
-fn bearer(token: &JoinToken) -> String {
+fn token_holder(token: &JoinToken) -> String {
     token.node.as_ref().map_or_else(|| format!("a {}", token.role), |node| format!("{} {node}", token.role))
 }
 
-fn described(token: &JoinToken) -> String {
-    let who = bearer(token);
-    let left = token.expires.as_secs().saturating_sub(u64::try_from(unix_now()).unwrap_or(0));
-    format!("for {who} of cluster {}, valid for {}", token.cluster, short(left))
+fn describe_token(token: &JoinToken) -> String {
+    let holder = token_holder(token);
+    let seconds_left = token.expires.as_secs().saturating_sub(u64::try_from(unix_now()).unwrap_or(0));
+    format!("for {holder} of cluster {}, valid for {}", token.cluster, short(seconds_left))
 }

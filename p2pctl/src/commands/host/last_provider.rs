@@ -5,7 +5,8 @@ use p2p_client::Connection;
 use p2p_identity::IdentityFiles;
 use p2p_proto::v1::{ServiceInfo, ServiceState};
 
-/// A warning that names those services. A node that does not respond serves nothing, and so gets none.
+/// A warning that names the services that only this host serves. A node that does not respond serves nothing, so there is no
+/// warning for it.
 pub(super) async fn warning(settings: &Settings, files: &IdentityFiles) -> Option<String> {
     let options = certificates::connect_as_node(settings, files).ok()?;
     let connection = Connection::connect(&options).await.ok()?;
@@ -19,7 +20,7 @@ pub(super) async fn warning(settings: &Settings, files: &IdentityFiles) -> Optio
     Some(format!("no other host serves {}; those calls fail once this host has left", names.join(", ")))
 }
 
-/// Whether `node` has an instance of `service` that an operator has not taken out, and no other node has one that serves.
+/// Whether `node` has an instance of `service` that is neither drained nor disabled, and no other node has a serving instance.
 fn is_served_only_at(node: &str, service: &ServiceInfo) -> bool {
     let (own, others): (Vec<_>, Vec<_>) =
         service.providers.iter().partition(|provider| provider.node_id == node);

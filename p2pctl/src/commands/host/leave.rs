@@ -2,13 +2,13 @@
 
 use super::{
     HostOptions, certificates, helper,
-    install_root::{CERTIFICATES, CONFIG, CONFIG_DIRECTORY, InstallRoot, STATE},
+    install_root::{CERTIFICATES, CONFIG_DIRECTORY, CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     last_provider,
     options::NodeOptions,
-    service::{self, Manager, Process, UNIT},
+    service::{self, NodeProcess, ServiceManager, UNIT},
     settings::Settings,
     setup::dialled_address,
-    steps::{Steps, Summary},
+    steps::{NodeSummary, Steps},
 };
 use crate::{
     context::Contexts,
@@ -48,19 +48,19 @@ pub(crate) struct LeaveArgs {
     host: HostOptions,
 }
 
-/// Follows each advice to purge, because --yes skips the prompt that would say it.
+/// Follows each advice to purge, because --yes skips the prompt that would give this warning.
 pub(super) const PURGE_WARNING: &str =
     "That deletes this host's listeners, services and keys, and the cluster's CA if it is here";
 
 /// The confirmation prompt without --purge.
-const STOP: &str = "Take the node of this host out of the cluster, and disable it?";
+const STOP_QUESTION: &str = "Take the node of this host out of the cluster, and disable it?";
 
 /// Runs the verb.
 pub(crate) async fn run(args: &LeaveArgs, output: &Output) -> Outcome {
     let install_root = InstallRoot::of(&args.host, "leave")?;
     let mut steps = Steps::new(output, args.host.dry_run);
     let outcome = retire(args, &install_root, &mut steps).await;
-    outcome.map_err(|failure| steps.stopped(failure))
+    outcome.map_err(|failure| steps.with_progress(failure))
 }
 
 async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<'_>) -> Outcome {
@@ -68,32 +68,38 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
     let settings = Settings::existing(install_root, &NodeOptions::default()).ok().flatten();
     let files = match &settings {
         Some(settings) => install_root.identity(&settings.config),
-        None => made_by_init(install_root),
+        None => default_identity_files(install_root),
     };
-    let node = who(install_root, settings.as_ref(), &files).await;
+    let node = node_summary(install_root, settings.as_ref(), &files).await;
     if let Some(settings) = &settings
         && let Some(warning) = last_provider::warning(settings, &files).await
     {
         steps.output().note(&format!("warning: {warning}"));
     }
     if !args.host.dry_run {
-        let question = if args.purge { purge_question(install_root, &files) } else { STOP.to_owned() };
+        let question =
+            if args.purge { purge_question(install_root, &files) } else { STOP_QUESTION.to_owned() };
         confirm(&question, args.yes)?;
     }
 
     // 1. Disable the unit and stop the node, which leaves the cluster after finishing the calls in flight.
-    let manager = Manager::of(install_root);
-    if manager != Manager::Nobody {
+    let manager = ServiceManager::of(install_root);
+    if manager != ServiceManager::Unsupported {
         let enabled = service::is_enabled(install_root).await?;
         if enabled && !steps.dry_run() {
             service::disable(install_root).await?;
         }
-        steps.settled("unit", enabled, format!("{UNIT}: disabled"))?;
+        steps.record_change_if("unit", enabled, format!("{UNIT}: disabled"))?;
     }
-    let by_systemd = manager == Manager::Systemd;
-    let runs = (by_systemd && service::is_up(install_root).await?) || Process::find(install_root)?.is_some();
-    let has_told = steps.dry_run() || stop_for_good(install_root, by_systemd).await?;
-    steps.settled("node", runs, if runs { "out of the cluster, and stopped" } else { "not running" })?;
+    let by_systemd = manager == ServiceManager::Systemd;
+    let is_running =
+        (by_systemd && service::is_up(install_root).await?) || NodeProcess::find(install_root)?.is_some();
+    let has_announced = steps.dry_run() || stop_for_good(install_root, by_systemd).await?;
+    steps.record_change_if(
+        "node",
+        is_running,
+        if is_running { "out of the cluster, and stopped" } else { "not running" },
+    )?;
 
     // 2. What `p2p-host` has changed for the node.
     if install_root.is_this_host() && helper::undo(steps.dry_run())? {
@@ -104,23 +110,24 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
     if args.purge {
         purge(install_root, steps)?;
     } else {
-        let paths = [CONFIG_DIRECTORY, STATE].map(|path| install_root.at(path).display().to_string());
+        let paths =
+            [CONFIG_DIRECTORY, STATE_DIRECTORY].map(|path| install_root.at(path).display().to_string());
         steps.unchanged("files", format!("{} are kept; --purge deletes them", paths.join(" and ")))?;
     }
     let name = &node.node_id;
     let state = if name.is_empty() {
         "this host has no node".to_owned()
-    } else if has_told {
+    } else if has_announced {
         format!("{name} is retired")
     } else {
         format!("{name} is stopped")
     };
     let outcome = steps.finish(&node, &state);
-    if !has_told && !name.is_empty() {
+    if !has_announced && !name.is_empty() {
         steps.output().note(&format!(
             "The node {}, so this run has not told the cluster. Unless an earlier one has, run \
              `p2pctl cluster forget {name}` as an admin; until then, the other nodes miss it.",
-            if runs { "was still starting" } else { "was not running" }
+            if is_running { "was still starting" } else { "was not running" }
         ));
     }
     if args.purge && steps.any_changed() && !steps.dry_run() && node.role == "worker" {
@@ -131,33 +138,38 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
     outcome
 }
 
-/// Stops the node, after leaving it a request to announce its retirement. Returns whether the node has taken that request.
+/// Stops the node, after leaving it a request to announce its retirement. Returns whether the node has read that request.
 async fn stop_for_good(install_root: &InstallRoot, by_systemd: bool) -> Result<bool, Failure> {
-    let state = install_root.at(STATE);
+    let state = install_root.at(STATE_DIRECTORY);
     // A full disk must not keep the node from stopping.
-    let is_asked = Process::find(install_root)?.is_some() && marks::request_retirement(&state).is_ok();
-    let stopped = async {
-        // Even if it was not running a moment ago: systemd restarts a failed unit.
+    let is_requested =
+        NodeProcess::find(install_root)?.is_some() && marks::request_retirement(&state).is_ok();
+    let stop = async {
+        // The unit is stopped even if it was not running a moment ago, because systemd restarts a failed unit.
         if by_systemd {
             service::stop(install_root).await?;
         }
         // The node may also run without the unit.
-        match Process::find(install_root)? {
+        match NodeProcess::find(install_root)? {
             Some(process) => process.leave().await,
             None => Ok(()),
         }
     };
-    let stopped = stopped.await;
-    // The node removes the request when it announces its retirement, so one that is still there was not read.
-    let has_told = is_asked && matches!(marks::take_retirement(&state), Ok(false));
-    stopped.map(|()| has_told)
+    let stop_result = stop.await;
+    // The node removes the request when it announces its retirement, so a request that is still there was not read.
+    let has_announced = is_requested && matches!(marks::take_retirement(&state), Ok(false));
+    stop_result.map(|()| has_announced)
 }
 
-/// The identity of the node, as far as its files show it.
-async fn who(install_root: &InstallRoot, settings: Option<&Settings>, files: &IdentityFiles) -> Summary {
-    let Some(settings) = settings else { return Summary::default() };
+/// The identity of the node, as far as it is known from its files.
+async fn node_summary(
+    install_root: &InstallRoot,
+    settings: Option<&Settings>,
+    files: &IdentityFiles,
+) -> NodeSummary {
+    let Some(settings) = settings else { return NodeSummary::default() };
     let identity = certificates::find(settings, files).ok().flatten();
-    Summary {
+    NodeSummary {
         node_id: settings.config.node_id.to_string(),
         cluster_id: identity.map(|identity| identity.cluster_id().to_string()).unwrap_or_default(),
         role: settings.role().to_string(),
@@ -166,7 +178,7 @@ async fn who(install_root: &InstallRoot, settings: Option<&Settings>, files: &Id
 }
 
 /// The default paths of certificates, for a host without a readable configuration.
-fn made_by_init(install_root: &InstallRoot) -> IdentityFiles {
+fn default_identity_files(install_root: &InstallRoot) -> IdentityFiles {
     let [cert, key, ca_cert, ca_key] = ["node_cert.pem", "node_key.pem", "ca_cert.pem", "ca_key.pem"]
         .map(|name| install_root.at(CERTIFICATES).join(name));
     IdentityFiles { cert, key, ca_cert, ca_key }
@@ -181,7 +193,7 @@ pub(super) fn has_root_key(files: &IdentityFiles) -> bool {
 /// The confirmation prompt with --purge.
 fn purge_question(install_root: &InstallRoot, files: &IdentityFiles) -> String {
     let [config, certificates, state] =
-        [CONFIG, CERTIFICATES, STATE].map(|path| install_root.at(path).display().to_string());
+        [CONFIG_FILE, CERTIFICATES, STATE_DIRECTORY].map(|path| install_root.at(path).display().to_string());
     let mut question = String::new();
     if has_root_key(files) {
         let cluster =
@@ -203,20 +215,20 @@ fn purge_question(install_root: &InstallRoot, files: &IdentityFiles) -> String {
 /// Deletes the node's state, certificates and configuration. Drop-ins are kept.
 fn purge(install_root: &InstallRoot, steps: &mut Steps<'_>) -> Result<(), Failure> {
     // The configuration comes last, so that an interrupted run can be repeated.
-    let all = [STATE, CERTIFICATES, CONFIG].map(|path| install_root.at(path));
-    let there: Vec<&PathBuf> = all.iter().filter(|path| path.symlink_metadata().is_ok()).collect();
+    let all = [STATE_DIRECTORY, CERTIFICATES, CONFIG_FILE].map(|path| install_root.at(path));
+    let existing: Vec<&PathBuf> = all.iter().filter(|path| path.symlink_metadata().is_ok()).collect();
     if !steps.dry_run() {
-        for path in &there {
+        for path in &existing {
             let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.map_err(|error| Failure::other(format!("cannot remove {}: {error}", path.display())))?;
         }
         Contexts::forget(&install_root.at(CERTIFICATES))?;
     }
-    let names: Vec<String> = there.iter().map(|path| path.display().to_string()).collect();
-    let what =
+    let names: Vec<String> = existing.iter().map(|path| path.display().to_string()).collect();
+    let detail =
         if names.is_empty() { "none left".to_owned() } else { format!("{} removed", names.join(", ")) };
-    steps.settled("files", !names.is_empty(), what)?;
-    let drop_ins = install_root.at(CONFIG).with_extension("d");
+    steps.record_change_if("files", !names.is_empty(), detail)?;
+    let drop_ins = install_root.at(CONFIG_FILE).with_extension("d");
     if fs::read_dir(&drop_ins).is_ok_and(|mut files| files.next().is_some()) {
         steps.unchanged(
             "drop-ins",

@@ -10,6 +10,7 @@
 //! | [`coordinator`] | the connection to the coordinator of a join token, checked step by step |
 //! | [`diagnosis`] | why the node does not run, or would not start |
 //! | `impersonate` | root's checks with the rights of the node's user |
+//! | [`last_provider`] | the warning of `leave` about services that only this host serves |
 //! | [`proxy`] | the HTTP proxy of an outbound-only node |
 //! | [`rights`] | the user that the node runs as, and the owners of its files |
 //! | [`service`] | the systemd unit, and the node's process on hosts without systemd |
@@ -21,8 +22,8 @@
 //! join:  token ─ settings ─ coordinator ─ enrolment ┴─ directories, files, owners ─ unit ─ ready
 //! ```
 //!
-//! Each step first checks whether it is already done, so a second run changes nothing, and an interrupted one can be repeated.
-//! Steps that may fail come before those with lasting effects: certificates before the configuration, and the unit last.
+//! Each step first checks whether it is already done, so a second run changes nothing, and an interrupted run can be repeated.
+//! Steps that may fail come before steps with lasting effects: certificates before the configuration, and the unit last.
 
 mod certificates;
 mod coordinator;

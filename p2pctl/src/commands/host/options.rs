@@ -27,20 +27,20 @@ pub(super) struct NodeOptions {
     /// Service that a server on this host provides, such as shop.Orders=http://127.0.0.1:50051; may be
     /// repeated
     #[arg(long = "service", value_name = "NAME=URL")]
-    services: Vec<Upstream>,
-    /// A flag of `join` alone.
+    services: Vec<ServiceFlag>,
+    /// Only `join` has this flag.
     #[arg(skip)]
     pub(super) outbound_only: bool,
 }
 
 /// `NAME=URL`
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Upstream {
+struct ServiceFlag {
     name: ServiceName,
     url: UpstreamTarget,
 }
 
-impl FromStr for Upstream {
+impl FromStr for ServiceFlag {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, url) =
@@ -48,7 +48,7 @@ impl FromStr for Upstream {
         let name = ServiceName::or_pattern(name)
             .map_err(|_| "a name is package.Service or package.*, as in shop.Orders")?;
         let url: UpstreamTarget =
-            url.parse().map_err(|why| format!("{}: {why}", p2p_types::redact::Redacted::new(url)))?;
+            url.parse().map_err(|reason| format!("{}: {reason}", p2p_types::redact::Redacted::new(url)))?;
         if !url.tcp && p2p_types::method::is_hyphenated(name.as_str()) {
             return Err(
                 "the name of a gRPC service has no hyphens; add others with `p2pctl services register`"
@@ -64,7 +64,7 @@ impl FromStr for Upstream {
     }
 }
 
-impl Upstream {
+impl ServiceFlag {
     fn is_in(&self, config: &Config) -> bool {
         config
             .services
@@ -81,19 +81,19 @@ impl Upstream {
 
 /// A flag that conflicts with the existing configuration.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Difference {
+pub(super) struct FlagConflict {
     pub(super) flag: &'static str,
     pub(super) key: &'static str,
     /// The value in the configuration.
-    pub(super) says: String,
-    /// The arguments of p2pctl that change it.
+    pub(super) configured: String,
+    /// The arguments of p2pctl that change the configuration to the flag's value.
     pub(super) fix: String,
 }
 
-impl Difference {
-    /// `asked` is the flag's value as an argument of `config set`.
-    fn new(flag: &'static str, key: &'static str, says: impl Display, asked: impl Display) -> Self {
-        Self { flag, key, says: says.to_string(), fix: format!("config set {key} {asked}") }
+impl FlagConflict {
+    /// `requested` is the flag's value as an argument of `config set`.
+    fn new(flag: &'static str, key: &'static str, configured: impl Display, requested: impl Display) -> Self {
+        Self { flag, key, configured: configured.to_string(), fix: format!("config set {key} {requested}") }
     }
 }
 
@@ -105,7 +105,7 @@ impl NodeOptions {
             entries.push(("advertise_addresses", self.advertise.iter().map(ToString::to_string).collect()));
         }
         if !self.services.is_empty() {
-            entries.push(("services", self.services.iter().map(Upstream::entry).collect()));
+            entries.push(("services", self.services.iter().map(ServiceFlag::entry).collect()));
         }
         if let Some(zone) = &self.zone {
             entries.push(("zone", zone.as_str().into()));
@@ -116,22 +116,22 @@ impl NodeOptions {
         entries
     }
 
-    /// The first flag that conflicts with `config`. `services` is the value of that key as it stands in the file.
-    pub(super) fn differ_from(&self, config: &Config, services: &Value) -> Option<Difference> {
+    /// The first flag that conflicts with `config`. `services` is the value of that key as it is written in the file.
+    pub(super) fn first_conflict(&self, config: &Config, services: &Value) -> Option<FlagConflict> {
         if let Some(node) = &self.node
             && *node != config.node_id
         {
-            return Some(Difference::new("--node", "node_id", &config.node_id, node));
+            return Some(FlagConflict::new("--node", "node_id", &config.node_id, node));
         }
         if let Some(port) = self.port
             && port != config.port
         {
-            return Some(Difference::new("--port", "port", config.port, port));
+            return Some(FlagConflict::new("--port", "port", config.port, port));
         }
         if let Some(zone) = &self.zone
             && *zone != config.zone
         {
-            return Some(Difference::new(
+            return Some(FlagConflict::new(
                 "--zone",
                 "zone",
                 format!("{:?}", config.zone),
@@ -139,34 +139,35 @@ impl NodeOptions {
             ));
         }
         if self.outbound_only && !config.outbound_only {
-            return Some(Difference::new("--outbound-only", "outbound_only", "false", "true"));
+            return Some(FlagConflict::new("--outbound-only", "outbound_only", "false", "true"));
         }
         if !self.advertise.is_empty() && self.advertise != config.advertise_addresses {
-            let says = list(&config.advertise_addresses);
-            let asked = format!("'{}'", list(&self.advertise));
-            return Some(Difference::new("--advertise", "advertise_addresses", says, asked));
+            let configured = list(&config.advertise_addresses);
+            let requested = format!("'{}'", list(&self.advertise));
+            return Some(FlagConflict::new("--advertise", "advertise_addresses", configured, requested));
         }
         if let Some(missing) = self.services.iter().find(|service| !service.is_in(config)) {
-            let says = format!("missing {} at {}", missing.name, missing.url);
-            let asked = format!("'{}'", shown(&self.added_to(services)));
-            return Some(Difference::new("--service", "services", says, asked));
+            let configured = format!("missing {} at {}", missing.name, missing.url);
+            let requested = format!("'{}'", shown(&self.added_to(services)));
+            return Some(FlagConflict::new("--service", "services", configured, requested));
         }
         None
     }
 
-    /// The list `services` with those of the flags. One that it already has keeps its other fields, but gets the new URL.
+    /// The list `services`, with the services of the flags added. A service that is already listed keeps its other fields, but
+    /// gets the new URL.
     fn added_to(&self, services: &Value) -> Value {
         let mut services = services.as_sequence().cloned().unwrap_or_default();
-        for asked in &self.services {
-            match services.iter_mut().find(|known| known["name"] == asked.name.as_str()) {
+        for requested in &self.services {
+            match services.iter_mut().find(|known| known["name"] == requested.name.as_str()) {
                 Some(known) => {
-                    known["upstream"] = asked.url.to_string().into();
-                    // A CA is refused without https, which no flag can ask for.
+                    known["upstream"] = requested.url.to_string().into();
+                    // `tls_ca` is invalid without https, and the flag accepts no https URL.
                     if let Some(fields) = known.as_mapping_mut() {
                         fields.shift_remove("tls_ca");
                     }
                 }
-                None => services.push(asked.entry()),
+                None => services.push(requested.entry()),
             }
         }
         Value::Sequence(services)
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_says_otherwise_than_the_file_names_the_command_that_changes_it() {
+    fn a_conflicting_flag_names_the_command_that_changes_the_file() {
         let config = Config::from_yaml("node_id: a\nport: 8001\n", "test").expect("valid");
         for (line, fix) in [
             ("--node b", "config set node_id b"),
@@ -206,9 +207,9 @@ mod tests {
                 "config set services '[{name: a.B, upstream: \"http://127.0.0.1:1\"}]'",
             ),
         ] {
-            assert_eq!(options(line).differ_from(&config, &Value::Null).expect(line).fix, fix);
+            assert_eq!(options(line).first_conflict(&config, &Value::Null).expect(line).fix, fix);
         }
-        assert_eq!(options("--node a --port 8001").differ_from(&config, &Value::Null), None);
+        assert_eq!(options("--node a --port 8001").first_conflict(&config, &Value::Null), None);
     }
 
     #[test]
@@ -232,20 +233,20 @@ mod tests {
         let yaml = serde_yaml::to_string(&entries).expect("YAML");
         let config = Config::from_yaml(&format!("node_id: a\n{yaml}"), "test").expect("valid");
         assert_eq!((config.zone.as_str(), config.services.entries().len()), ("b", 1));
-        assert_eq!(options.differ_from(&config, &Value::Null), None);
+        assert_eq!(options.first_conflict(&config, &Value::Null), None);
     }
 
     #[test]
     fn a_service_is_a_name_and_a_url() {
-        let database: Upstream = "db-1=tcp://127.0.0.1:5432".parse().unwrap();
+        let database: ServiceFlag = "db-1=tcp://127.0.0.1:5432".parse().unwrap();
         assert_eq!(database.entry()["upstream"], "tcp://127.0.0.1:5432");
-        for (text, why) in [
+        for (text, reason) in [
             ("shop.Orders", "expected NAME=URL"),
             ("shop orders=http://127.0.0.1:1", "package.Service"),
             ("a.B=127.0.0.1:1", "http://HOST:PORT"),
             ("a.B=https://127.0.0.1:1", "needs its CA"),
         ] {
-            assert!(text.parse::<Upstream>().expect_err(text).contains(why), "{text}");
+            assert!(text.parse::<ServiceFlag>().expect_err(text).contains(reason), "{text}");
         }
     }
 }

@@ -14,14 +14,14 @@ use std::{
 const ENVIRONMENT: &str = "/etc/p2p/environment";
 
 /// Adds the proxy's variables to the node's environment, unless that names a proxy already.
-pub(super) fn keep(setup: &mut Setup<'_>) -> Result<(), Failure> {
+pub(super) fn save_for_node(setup: &mut Setup<'_>) -> Result<(), Failure> {
     let Some(lines) = assignments(|name| std::env::var(name).ok()) else { return Ok(()) };
     let path = setup.install_root.at(ENVIRONMENT);
-    let changes = !fs::read_to_string(&path).is_ok_and(|text| names_proxy(&text));
-    if changes && !setup.steps.dry_run() {
+    let is_change = !fs::read_to_string(&path).is_ok_and(|text| names_proxy(&text));
+    if is_change && !setup.steps.dry_run() {
         append_privately(&path, &lines).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    setup.steps.settled("proxy", changes, format!("HTTPS_PROXY in {}", path.display()))
+    setup.steps.record_change_if("proxy", is_change, format!("HTTPS_PROXY in {}", path.display()))
 }
 
 /// Appends `lines` to the file, and lets only the owner read it, because the proxy's URL may hold a password.
@@ -31,7 +31,7 @@ fn append_privately(path: &std::path::Path, lines: &str) -> std::io::Result<()> 
     write!(file, "\n{lines}")
 }
 
-/// Whether the text of an environment file sets a proxy. The last assignment of a variable counts.
+/// Whether the text of an environment file sets a proxy. The last assignment of a variable wins.
 fn names_proxy(file: &str) -> bool {
     let lookup = |name: &str| {
         let value = file.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))?;
@@ -43,17 +43,26 @@ fn names_proxy(file: &str) -> bool {
 /// The lines for systemd; `None` without a proxy.
 fn assignments(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let env = ProxyEnv::read(variable)?;
-    let line = |name: &str, value: &str| {
-        let mut escaped = String::new();
-        for c in value.chars() {
-            if matches!(c, '\\' | '"' | '$' | '`') {
-                escaped.push('\\');
-            }
-            escaped.push(c);
+    if env.url().is_empty() {
+        return None;
+    }
+    let mut lines = assignment("HTTPS_PROXY", env.url());
+    if !env.no_proxy().is_empty() {
+        lines.push_str(&assignment("NO_PROXY", env.no_proxy()));
+    }
+    Some(lines)
+}
+
+/// One line of an environment file. Escapes the characters that are special within double quotes.
+fn assignment(name: &str, value: &str) -> String {
+    let mut escaped = String::new();
+    for c in value.chars() {
+        if matches!(c, '\\' | '"' | '$' | '`') {
+            escaped.push('\\');
         }
-        (!value.is_empty()).then(|| format!("{name}=\"{escaped}\"\n"))
-    };
-    Some(line("HTTPS_PROXY", env.url())? + &line("NO_PROXY", env.no_proxy()).unwrap_or_default())
+        escaped.push(c);
+    }
+    format!("{name}=\"{escaped}\"\n")
 }
 
 #[cfg(test)]

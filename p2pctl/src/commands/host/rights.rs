@@ -1,6 +1,6 @@
 //! The user that the node runs as, and the owners and modes of its files, as in the package.
 
-use super::install_root::{InstallRoot, STATE};
+use super::install_root::{InstallRoot, STATE_DIRECTORY};
 use crate::error::Failure;
 use rustix::fs::OFlags;
 use std::{
@@ -19,18 +19,31 @@ const SYSUSERS: &str =
 /// The most bytes read of `/etc/passwd`.
 const MAX_PASSWD_LEN: u64 = 16 * 1024 * 1024;
 
+/// The user and the group that own a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct OwnerIds {
+    user: u32,
+    group: u32,
+}
+
+impl OwnerIds {
+    fn of(metadata: &fs::Metadata) -> Self {
+        Self { user: metadata.uid(), group: metadata.gid() }
+    }
+}
+
 /// The owner of the node's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Owners {
-    /// User and group of the node; none if owners are not changed.
-    node: Option<(u32, u32)>,
+    /// The user and group of the node; `None` if owners are not changed.
+    node: Option<OwnerIds>,
 }
 
 /// The expected owner and mode of a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rights {
     /// The user and group; `None` leaves them as they are.
-    owner: Option<(u32, u32)>,
+    owner: Option<OwnerIds>,
     /// The permission bits; `None` leaves them as they are.
     mode: Option<u32>,
 }
@@ -54,13 +67,13 @@ impl Owners {
     }
 
     /// Creates the node's user as the package does, with `systemd-sysusers`, or else with `useradd`.
-    pub(super) fn make(install_root: &InstallRoot) -> Result<Self, Failure> {
+    pub(super) fn create(install_root: &InstallRoot) -> Result<Self, Failure> {
         let line = SYSUSERS.lines().find(|line| line.starts_with("u ")).expect("the file makes a user");
         let mut sysusers = Command::new("systemd-sysusers");
         sysusers.args(install_root.root().map(|root| format!("--root={}", root.display())));
         let mut useradd = Command::new("useradd");
         useradd.args(install_root.root().map(|root| format!("--prefix={}", root.display())));
-        useradd.args(["--system", "--user-group", "--home-dir", STATE]);
+        useradd.args(["--system", "--user-group", "--home-dir", STATE_DIRECTORY]);
         let mut last_error = String::new();
         for command in
             [sysusers.args(["--inline", line]), useradd.args(["--shell", "/usr/sbin/nologin", USER])]
@@ -72,58 +85,60 @@ impl Owners {
                 Err(error) => last_error = error.to_string(),
             }
         }
-        let why = if last_error.is_empty() { String::new() } else { format!(" ({last_error})") };
+        let reason = if last_error.is_empty() { String::new() } else { format!(" ({last_error})") };
         Self::find(install_root)?.ok_or_else(|| {
-            Failure::other(format!("cannot create the user {USER}, which the node runs as{why}")).hint(
+            Failure::other(format!("cannot create the user {USER}, which the node runs as{reason}")).hint(
                 &format!("Create it by hand, as a system user with its own group: `useradd --system {USER}`"),
             )
         })
     }
 
     /// The rights of files that only the node accesses.
-    pub(super) fn owned(self, mode: Option<u32>) -> Rights {
+    pub(super) fn owned_by_node(self, mode: Option<u32>) -> Rights {
         Rights { owner: self.node, mode }
     }
 
     /// The rights of files that root writes and the node reads.
-    pub(super) fn readable(self, mode: u32) -> Rights {
-        Rights { owner: self.node.map(|(_, group)| (0, group)), mode: Some(mode) }
+    pub(super) fn readable_by_node(self, mode: u32) -> Rights {
+        const ROOT: u32 = 0;
+        Rights { owner: self.node.map(|node| OwnerIds { user: ROOT, group: node.group }), mode: Some(mode) }
     }
 }
 
 impl Rights {
     /// Whether the file or directory exists with these rights.
-    pub(super) fn hold(self, path: &Path) -> bool {
-        let Ok(found) = fs::symlink_metadata(path) else { return false };
-        let owner = self.owner.is_none_or(|owner| owner == (found.uid(), found.gid()));
-        owner && self.mode.is_none_or(|mode| mode == found.mode() & 0o7777)
+    pub(super) fn are_set_on(self, path: &Path) -> bool {
+        let Ok(metadata) = fs::symlink_metadata(path) else { return false };
+        let has_owner = self.owner.is_none_or(|owner| owner == OwnerIds::of(&metadata));
+        has_owner && self.mode.is_none_or(|mode| mode == metadata.mode() & 0o7777)
     }
 
     /// Creates the directory if it is missing, and gives it these rights.
-    pub(super) fn directory(self, path: &Path) -> Result<(), Failure> {
-        let made = DirBuilder::new().recursive(true).mode(0o755).create(path);
-        made.and_then(|()| self.give(path)).map_err(|error| cannot_give(path, &error))
+    pub(super) fn create_directory(self, path: &Path) -> Result<(), Failure> {
+        let created = DirBuilder::new().recursive(true).mode(0o755).create(path);
+        created.and_then(|()| self.apply(path)).map_err(|error| cannot_apply(path, &error))
     }
 
     /// Gives the file these rights.
-    pub(super) fn file(self, path: &Path) -> Result<(), Failure> {
-        self.give(path).map_err(|error| cannot_give(path, &error))
+    pub(super) fn apply_to_file(self, path: &Path) -> Result<(), Failure> {
+        self.apply(path).map_err(|error| cannot_apply(path, &error))
     }
 
-    /// Sets the owner and mode. Refuses links: the node could have created one in its directories, to take over a file of
+    /// Sets the owner and mode. Refuses links: the node could have created a link in its directories, to take over a file of
     /// another user.
-    fn give(self, path: &Path) -> io::Result<()> {
+    fn apply(self, path: &Path) -> io::Result<()> {
+        // Without NONBLOCK, opening a FIFO would hang.
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let flags = i32::try_from(flags.bits()).map_err(io::Error::other)?;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        let found = file.metadata()?;
-        if !found.is_dir() && (!found.is_file() || found.nlink() > 1) {
+        let metadata = file.metadata()?;
+        if !metadata.is_dir() && (!metadata.is_file() || metadata.nlink() > 1) {
             return Err(io::Error::other("it is a link, or not a regular file"));
         }
-        if let Some((user, group)) = self.owner
-            && (user, group) != (found.uid(), found.gid())
+        if let Some(owner) = self.owner
+            && owner != OwnerIds::of(&metadata)
         {
-            fchown(&file, Some(user), Some(group))?;
+            fchown(&file, Some(owner.user), Some(owner.group))?;
         }
         match self.mode {
             Some(mode) => file.set_permissions(Permissions::from_mode(mode)),
@@ -132,15 +147,18 @@ impl Rights {
     }
 }
 
-fn cannot_give(path: &Path, error: &io::Error) -> Failure {
+fn cannot_apply(path: &Path, error: &io::Error) -> Failure {
     Failure::other(format!("cannot set the owner and mode of {}: {error}", path.display()))
 }
 
 /// Finds the user and group of the node in the content of `/etc/passwd` (passwd(5)).
-fn user_of(passwd: &str) -> Option<(u32, u32)> {
-    let fields = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let user = fields.into_iter().find(|fields| fields.first() == Some(&USER))?;
-    Some((user.get(2)?.parse().ok()?, user.get(3)?.parse().ok()?))
+fn user_of(passwd: &str) -> Option<OwnerIds> {
+    let line = passwd.lines().find(|line| line.split(':').next() == Some(USER))?;
+    // A line is `name:password:uid:gid:...`.
+    let mut fields = line.split(':').skip(2);
+    let user = fields.next()?.parse().ok()?;
+    let group = fields.next()?.parse().ok()?;
+    Some(OwnerIds { user, group })
 }
 
 #[cfg(test)]
@@ -152,7 +170,7 @@ mod tests {
     fn the_node_s_user_is_read_from_the_host_s_list() {
         let passwd =
             "root:x:0:0::/root:/bin/sh\np2pool:x:7:7::/:\np2p:x:998:997:P2P Core node:/var/lib/p2p-node:/x\n";
-        assert_eq!(user_of(passwd), Some((998, 997)));
+        assert_eq!(user_of(passwd), Some(OwnerIds { user: 998, group: 997 }));
         assert_eq!(user_of("root:x:0:0::/root:/bin/sh\n"), None);
     }
 
@@ -163,13 +181,13 @@ mod tests {
             (directory.path().join("a"), directory.path().join("link"), directory.path().join("other"));
         fs::write(&file, "x").expect("written");
         let rights = Rights { owner: None, mode: Some(0o640) };
-        assert!(!rights.hold(&file));
-        rights.file(&file).expect("ours");
-        assert!(rights.hold(&file));
+        assert!(!rights.are_set_on(&file));
+        rights.apply_to_file(&file).expect("ours");
+        assert!(rights.are_set_on(&file));
         symlink(&file, &link).expect("made");
-        rights.file(&link).expect_err("a link");
+        rights.apply_to_file(&link).expect_err("a link");
         fs::hard_link(&file, &other).expect("made");
-        let failure = rights.file(&other).expect_err("a second name of a file");
+        let failure = rights.apply_to_file(&other).expect_err("a second name of a file");
         assert!(failure.message.contains("it is a link, or not a regular file"), "{}", failure.message);
     }
 
@@ -179,8 +197,12 @@ mod tests {
         let conf = include_str!("../../../../deploy/systemd/p2p-node.tmpfiles.conf");
         assert!(conf.contains("\nd /etc/p2p 0750 root p2p -\n"), "{conf}");
         assert!(conf.contains("\nd /etc/p2p/certs 0710 p2p p2p -\n"), "{conf}");
-        let owners = Owners { node: Some((998, 997)) };
-        assert_eq!(owners.readable(0o750), Rights { owner: Some((0, 997)), mode: Some(0o750) });
-        assert_eq!(owners.owned(Some(0o700)), Rights { owner: Some((998, 997)), mode: Some(0o700) });
+        let node = OwnerIds { user: 998, group: 997 };
+        let owners = Owners { node: Some(node) };
+        assert_eq!(
+            owners.readable_by_node(0o750),
+            Rights { owner: Some(OwnerIds { user: 0, group: 997 }), mode: Some(0o750) }
+        );
+        assert_eq!(owners.owned_by_node(Some(0o700)), Rights { owner: Some(node), mode: Some(0o700) });
     }
 }

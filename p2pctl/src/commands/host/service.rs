@@ -1,7 +1,7 @@
 //! Controls the node through its systemd unit or, without systemd, its process.
 
 use super::{
-    install_root::{CONFIG, InstallRoot, STATE},
+    install_root::{CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     rights::USER,
 };
 use crate::{error::Failure, files, output::progress::waiting};
@@ -35,14 +35,15 @@ const HELPER_UNITS: [(&str, &str); 2] = [
         include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/systemd/p2p-host@.service")),
     ),
 ];
-/// The directory for those units.
-const OWN_UNITS: &str = "/etc/systemd/system";
-/// The package's rotation of the node's logs, and where logrotate looks for it.
-const ROTATION_TEXT: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package/logrotate"));
-const ROTATION: &str = "/etc/logrotate.d/p2p-node";
+/// The directory in which p2pctl installs missing units.
+const LOCAL_UNIT_DIRECTORY: &str = "/etc/systemd/system";
+/// The package's logrotate rules for the node's logs, and where logrotate looks for them.
+const LOGROTATE_TEXT: &str =
+    include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package/logrotate"));
+const LOGROTATE_FILE: &str = "/etc/logrotate.d/p2p-node";
 /// The search path for units (`systemd.unit(5)`).
-const UNITS: [&str; 5] = [
-    OWN_UNITS,
+const UNIT_DIRECTORIES: [&str; 5] = [
+    LOCAL_UNIT_DIRECTORY,
     "/run/systemd/system",
     "/usr/local/lib/systemd/system",
     "/usr/lib/systemd/system",
@@ -52,25 +53,25 @@ const UNITS: [&str; 5] = [
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(200);
 /// The exit code of `systemctl stop` for an unknown unit.
 const NO_SUCH_UNIT: i32 = 5;
-/// The number of journal lines shown if the node does not start.
+/// The number of journal lines that are printed if the node does not start.
 const JOURNAL_LINES: &str = "10";
 /// The time limit for a process to leave: more than the 27 s that a stop can take by default.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-const LEAVE_DELAY: Duration = Duration::from_millis(50);
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The service manager that starts the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manager {
+pub(super) enum ServiceManager {
     /// systemd, which is running.
     Systemd,
     /// systemd, once this file system is booted: an image or a container.
     SystemdLater,
-    /// None that is supported.
-    Nobody,
+    /// The host has no supported service manager.
+    Unsupported,
 }
 
-impl Manager {
-    /// Detects the service manager of the place.
+impl ServiceManager {
+    /// Detects the service manager of `install_root`.
     pub(super) fn of(install_root: &InstallRoot) -> Self {
         let programs = ["/usr/lib/systemd/systemd", "/lib/systemd/systemd"];
         // The check of sd_booted(3).
@@ -79,32 +80,33 @@ impl Manager {
         } else if programs.iter().any(|program| install_root.at(program).symlink_metadata().is_ok()) {
             Self::SystemdLater
         } else {
-            Self::Nobody
+            Self::Unsupported
         }
     }
 }
 
-/// Installs the units and the rotation of the logs if the host lacks the node's unit. Returns whether it did, or with `dry_run`
-/// would have.
+/// Installs the units and the logrotate rules if the host lacks the node's unit. Returns whether it installed them, or with
+/// `dry_run` would have.
 pub(super) fn install_unit(install_root: &InstallRoot, dry_run: bool) -> Result<bool, Failure> {
-    let has_unit = |name: &str| UNITS.iter().any(|directory| install_root.at(directory).join(name).exists());
+    let has_unit =
+        |name: &str| UNIT_DIRECTORIES.iter().any(|directory| install_root.at(directory).join(name).exists());
     if has_unit(UNIT) {
         return Ok(false);
     }
     if dry_run {
         return Ok(true);
     }
-    // The node's unit comes last, so that a second run completes a first one that has failed.
-    let rotation = install_root.at(ROTATION);
+    // The node's unit comes last, so that a second run completes a first run that has failed.
+    let rotation = install_root.at(LOGROTATE_FILE);
     if !rotation.exists() {
-        create(&rotation, ROTATION_TEXT)?;
+        create(&rotation, LOGROTATE_TEXT)?;
     }
     for (name, text) in HELPER_UNITS {
         if !has_unit(name) {
-            create(&install_root.at(OWN_UNITS).join(name), text)?;
+            create(&install_root.at(LOCAL_UNIT_DIRECTORY).join(name), text)?;
         }
     }
-    create(&install_root.at(OWN_UNITS).join(UNIT), UNIT_TEXT)?;
+    create(&install_root.at(LOCAL_UNIT_DIRECTORY).join(UNIT), UNIT_TEXT)?;
     Ok(true)
 }
 
@@ -127,7 +129,7 @@ pub(super) async fn is_active(install_root: &InstallRoot) -> Result<bool, Failur
     Ok(systemctl(install_root, &["is-active", "--quiet", UNIT]).await?.status.success())
 }
 
-/// Whether the unit is running or about to: systemd restarts it after a while if it has failed.
+/// Whether the unit is running or about to run. systemd restarts a failed unit after a while.
 pub(super) async fn is_up(install_root: &InstallRoot) -> Result<bool, Failure> {
     let state = systemctl(install_root, &["is-active", UNIT]).await?.stdout;
     Ok(matches!(state.trim_ascii(), b"active" | b"activating" | b"reloading"))
@@ -135,17 +137,17 @@ pub(super) async fn is_up(install_root: &InstallRoot) -> Result<bool, Failure> {
 
 /// Enables the unit, so that it is started at boot.
 pub(super) async fn enable(install_root: &InstallRoot) -> Result<(), Failure> {
-    succeeds(systemctl(install_root, &["enable", "--quiet", UNIT]).await?, "enabled")
+    require_success(systemctl(install_root, &["enable", "--quiet", UNIT]).await?, "enabled")
 }
 
 /// Disables the unit, so that it is no longer started at boot.
 pub(super) async fn disable(install_root: &InstallRoot) -> Result<(), Failure> {
-    succeeds(systemctl(install_root, &["disable", "--quiet", UNIT]).await?, "disabled")
+    require_success(systemctl(install_root, &["disable", "--quiet", UNIT]).await?, "disabled")
 }
 
 /// Starts the unit, and returns when the node is serving.
 pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
-    succeeds(systemctl(install_root, &["daemon-reload"]).await?, "read by systemd")?;
+    require_success(systemctl(install_root, &["daemon-reload"]).await?, "read by systemd")?;
     // After several failed starts, systemd refuses more until they are reset. This fails harmlessly if there were none.
     systemctl(install_root, &["reset-failed", UNIT]).await?;
     let started = waiting("starting the node", systemctl(install_root, &["start", UNIT])).await?;
@@ -154,7 +156,7 @@ pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
     }
     let journal = ["--unit", UNIT, "--lines", JOURNAL_LINES, "--output", "cat", "--no-pager"];
     let lines = run("journalctl", &journal).await.map(|output| output.stdout).unwrap_or_default();
-    // Otherwise, systemd would keep restarting it.
+    // Otherwise, systemd would keep restarting the unit.
     systemctl(install_root, &["stop", UNIT]).await?;
     let lines = String::from_utf8_lossy(&lines);
     let lines: String = lines.trim().lines().map(|line| format!("\n  | {line}")).collect();
@@ -165,19 +167,20 @@ pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
 
 /// Stops the unit, which leaves the cluster first. systemd does not restart it.
 pub(super) async fn stop(install_root: &InstallRoot) -> Result<(), Failure> {
-    let stopped = waiting("leaving the cluster", systemctl(install_root, &["stop", UNIT])).await?;
-    if stopped.status.code() == Some(NO_SUCH_UNIT) {
+    let output = waiting("leaving the cluster", systemctl(install_root, &["stop", UNIT])).await?;
+    if output.status.code() == Some(NO_SUCH_UNIT) {
         return Ok(());
     }
-    succeeds(stopped, "stopped")
+    require_success(output, "stopped")
 }
 
-fn succeeds(output: Output, what: &str) -> Result<(), Failure> {
+/// Fails unless systemctl has succeeded. `action` completes "the unit could not be".
+fn require_success(output: Output, action: &str) -> Result<(), Failure> {
     if output.status.success() {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(Failure::other(format!("{UNIT} could not be {what}: {why}")))
+    let reason = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    Err(Failure::other(format!("{UNIT} could not be {action}: {reason}")))
 }
 
 async fn systemctl(install_root: &InstallRoot, arguments: &[&str]) -> Result<Output, Failure> {
@@ -203,20 +206,20 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Output, Failure> {
 /// The command that starts the node like the unit does, for other service managers.
 pub(super) fn command() -> String {
     format!(
-        "install -d -o {USER} -g {USER} -m 0750 /run/p2p && runuser -u {USER} -- p2p-node --config {CONFIG} --set state_directory={STATE}"
+        "install -d -o {USER} -g {USER} -m 0750 /run/p2p && runuser -u {USER} -- p2p-node --config {CONFIG_FILE} --set state_directory={STATE_DIRECTORY}"
     )
 }
 
 /// The running node, found by the lock of its state directory.
-pub(super) struct Process {
+pub(super) struct NodeProcess {
     lock: File,
     pid: Pid,
 }
 
-impl Process {
+impl NodeProcess {
     /// Finds the running node, if there is one.
     pub(super) fn find(install_root: &InstallRoot) -> Result<Option<Self>, Failure> {
-        let path = install_root.at(STATE).join("lock");
+        let path = install_root.at(STATE_DIRECTORY).join("lock");
         let failed = |error: io::Error| Failure::other(format!("cannot read {}: {error}", path.display()));
         let mut lock = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -244,13 +247,13 @@ impl Process {
         let id = self.id();
         let failed = |error: Errno| Failure::other(format!("cannot stop the node, process {id}: {error}"));
         let signal = self.signaller().map_err(failed)?;
-        if !self.is_held_by(id) {
+        if !self.is_lock_open_in(id) {
             let message =
                 format!("the node's state is in use, but not by process {id}, which the lock names");
             return Err(Failure::other(message).hint("Is it running in a container? Stop it there"));
         }
         signal(Signal::TERM).map_err(failed)?;
-        waiting("leaving the cluster", self.released()).await
+        waiting("leaving the cluster", self.wait_for_lock_release()).await
     }
 
     /// A function that signals this very process, even if its id is reused later.
@@ -269,18 +272,25 @@ impl Process {
     }
 
     /// Whether the process has the lock file open: in another container, a different process may have the same id.
-    fn is_held_by(&self, id: i32) -> bool {
-        let same = |other: &fs::Metadata| {
-            self.lock.metadata().is_ok_and(|ours| (ours.dev(), ours.ino()) == (other.dev(), other.ino()))
-        };
-        let open = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
-        open.filter_map(|file| fs::metadata(file.path()).ok()).any(|file| same(&file))
+    fn is_lock_open_in(&self, id: i32) -> bool {
+        let Ok(lock) = self.lock.metadata() else { return false };
+        let Ok(descriptors) = fs::read_dir(format!("/proc/{id}/fd")) else { return false };
+        for descriptor in descriptors.flatten() {
+            if let Ok(file) = fs::metadata(descriptor.path())
+                && file.dev() == lock.dev()
+                && file.ino() == lock.ino()
+            {
+                return true;
+            }
+        }
+        false
     }
 
-    async fn released(&self) -> Result<(), Failure> {
-        let until = Instant::now() + LEAVE_TIMEOUT;
+    /// Waits until the node has exited, which releases its lock.
+    async fn wait_for_lock_release(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
         while self.lock.try_lock().is_err() {
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let id = self.id();
                 let seconds = LEAVE_TIMEOUT.as_secs();
                 return Err(Failure::timed_out(format!(
@@ -288,7 +298,7 @@ impl Process {
                 ))
                 .hint(&format!("Another `kill -TERM {id}` stops it at once")));
             }
-            tokio::time::sleep(LEAVE_DELAY).await;
+            tokio::time::sleep(LEAVE_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -327,47 +337,47 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let install_root = below(root.path());
         install_unit(&install_root, false).expect("written");
-        assert_eq!(fs::read_to_string(install_root.at(ROTATION)).expect("there"), ROTATION_TEXT);
-        fs::write(install_root.at(ROTATION), "weekly").expect("written");
-        fs::remove_file(install_root.at(OWN_UNITS).join(UNIT)).expect("ours");
+        assert_eq!(fs::read_to_string(install_root.at(LOGROTATE_FILE)).expect("there"), LOGROTATE_TEXT);
+        fs::write(install_root.at(LOGROTATE_FILE), "weekly").expect("written");
+        fs::remove_file(install_root.at(LOCAL_UNIT_DIRECTORY).join(UNIT)).expect("ours");
         install_unit(&install_root, false).expect("written");
-        assert_eq!(fs::read_to_string(install_root.at(ROTATION)).expect("there"), "weekly");
+        assert_eq!(fs::read_to_string(install_root.at(LOGROTATE_FILE)).expect("there"), "weekly");
     }
 
     #[test]
     fn an_image_with_systemd_starts_its_node_when_it_boots() {
         let root = tempfile::tempdir().expect("a directory");
-        assert_eq!(Manager::of(&below(root.path())), Manager::Nobody);
+        assert_eq!(ServiceManager::of(&below(root.path())), ServiceManager::Unsupported);
         fs::create_dir_all(root.path().join("usr/lib/systemd")).expect("made");
         fs::write(root.path().join("usr/lib/systemd/systemd"), "").expect("written");
-        assert_eq!(Manager::of(&below(root.path())), Manager::SystemdLater);
+        assert_eq!(ServiceManager::of(&below(root.path())), ServiceManager::SystemdLater);
     }
 
     #[test]
-    fn nobody_runs_where_no_state_is_locked() {
+    fn no_process_is_found_without_a_locked_state() {
         let root = tempfile::tempdir().expect("a directory");
         let install_root = below(root.path());
-        assert!(Process::find(&install_root).expect("looked").is_none(), "no state at all");
-        fs::create_dir_all(install_root.at(STATE)).expect("made");
-        fs::write(install_root.at(STATE).join("lock"), "1\n").expect("written");
+        assert!(NodeProcess::find(&install_root).expect("looked").is_none(), "no state at all");
+        fs::create_dir_all(install_root.at(STATE_DIRECTORY)).expect("made");
+        fs::write(install_root.at(STATE_DIRECTORY).join("lock"), "1\n").expect("written");
         assert!(
-            Process::find(&install_root).expect("looked").is_none(),
+            NodeProcess::find(&install_root).expect("looked").is_none(),
             "what is left of one that has ended"
         );
     }
 
     /// A process that the lock names, but that has not opened it, must not be killed.
     #[tokio::test]
-    async fn a_process_that_does_not_hold_the_lock_is_left_alone() {
+    async fn a_process_without_the_lock_is_not_signalled() {
         let root = tempfile::tempdir().expect("a directory");
         let install_root = below(root.path());
-        fs::create_dir_all(install_root.at(STATE)).expect("made");
-        let path = install_root.at(STATE).join("lock");
+        fs::create_dir_all(install_root.at(STATE_DIRECTORY)).expect("made");
+        let path = install_root.at(STATE_DIRECTORY).join("lock");
         let mut bystander = std::process::Command::new("sleep").arg("60").spawn().expect("started");
         fs::write(&path, format!("{}\n", bystander.id())).expect("written");
-        let held = File::open(&path).expect("there");
-        held.try_lock().expect("free");
-        let process = Process::find(&install_root).expect("looked").expect("in use");
+        let lock = File::open(&path).expect("there");
+        lock.try_lock().expect("free");
+        let process = NodeProcess::find(&install_root).expect("looked").expect("in use");
         let failure = process.leave().await.expect_err("not its own");
         assert!(failure.message.contains("Is it running in a container?"), "{}", failure.message);
         assert!(bystander.try_wait().expect("ours").is_none(), "it runs");

@@ -1,9 +1,9 @@
 //! The node's configuration: the existing file, which is never changed, or a new one from the flags.
 
 use super::{
-    install_root::{CERTIFICATES, CONFIG, InstallRoot, STATE},
+    install_root::{CERTIFICATES, CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     leave::PURGE_WARNING,
-    options::{Difference, NodeOptions},
+    options::{FlagConflict, NodeOptions},
 };
 use crate::{
     commands::config::{self, template::NewNode},
@@ -26,7 +26,7 @@ const DEFAULT_PORT: u16 = 8001;
 
 /// Settings of a new configuration that do not come from flags.
 #[derive(Debug)]
-pub(super) struct Draft {
+pub(super) struct DraftSettings {
     pub(super) role: Role,
     /// The node's name, unless a flag sets it.
     pub(super) node: Option<NodeId>,
@@ -49,9 +49,9 @@ impl Settings {
         install_root: &InstallRoot,
         options: &NodeOptions,
     ) -> Result<Option<Self>, Failure> {
-        let path = install_root.at(CONFIG);
-        let there = path.try_exists().map_err(|error| unreadable(&path.display(), &error))?;
-        if !there {
+        let path = install_root.at(CONFIG_FILE);
+        let exists = path.try_exists().map_err(|error| unreadable(&path.display(), &error))?;
+        if !exists {
             return Ok(None);
         }
         let config = Config::load(&path, std::iter::empty(), &[]).map_err(|errors| {
@@ -59,10 +59,10 @@ impl Settings {
                 .hint_unchanged("Nothing was changed; fix the file, or move it away")
         })?;
         let services = config::value_in(&path, "services")?;
-        let Some(difference) = options.differ_from(&config, &services) else {
+        let Some(conflict) = options.first_conflict(&config, &services) else {
             return Ok(Some(Self { config, text: None }));
         };
-        let Difference { flag, key, says, fix } = difference;
+        let FlagConflict { flag, key, configured, fix } = conflict;
         let name = path.display();
         let file = install_root.config_flag();
         let advice = if key == "node_id" && install_root.identity(&config).cert.exists() {
@@ -73,15 +73,16 @@ impl Settings {
             format!("`p2pctl {fix}{file}` changes it. Apply that as it says, and run this command again")
         };
         Err(Failure::usage(format!(
-            "{name} already exists, and {key} is {says}, which conflicts with {flag}"
+            "{name} already exists, and {key} is {configured}, which conflicts with {flag}"
         ))
         .hint_unchanged(&format!("Nothing was changed. {advice}; or omit {flag}")))
     }
 
     /// Drafts a new configuration.
-    pub(super) fn draft(options: &NodeOptions, draft: Draft) -> Result<Self, Failure> {
-        let host = || Config::from_yaml("", "").ok().map(|config| config.node_id);
-        let node = options.node.clone().or(draft.node).or_else(host);
+    pub(super) fn draft(options: &NodeOptions, draft: DraftSettings) -> Result<Self, Failure> {
+        // An empty configuration takes its node id from the host name.
+        let from_host_name = || Config::from_yaml("", "").ok().map(|config| config.node_id);
+        let node = options.node.clone().or(draft.node).or_else(from_host_name);
         let node = node.ok_or_else(|| {
             Failure::usage("the host name is not a valid node name; choose one with --node NAME")
         })?;
@@ -103,17 +104,19 @@ impl Settings {
             port: options.port.unwrap_or(DEFAULT_PORT),
             coordinator_addresses: draft.coordinator_addresses,
             certificates: CERTIFICATES.as_ref(),
-            state_directory: STATE.as_ref(),
+            state_directory: STATE_DIRECTORY.as_ref(),
             more,
         }
-        .text(CONFIG)?;
-        let config = Config::from_yaml(&text, CONFIG).map_err(|errors| Failure::usage(errors.to_string()))?;
+        .text(CONFIG_FILE)?;
+        let config =
+            Config::from_yaml(&text, CONFIG_FILE).map_err(|errors| Failure::usage(errors.to_string()))?;
         Ok(Self { config, text: Some(text) })
     }
 
     /// Writes the file if it is new.
     pub(super) fn write(&self, install_root: &InstallRoot) -> Result<(), Failure> {
-        let (Some(text), path) = (&self.text, install_root.at(CONFIG)) else { return Ok(()) };
+        let Some(text) = &self.text else { return Ok(()) };
+        let path = install_root.at(CONFIG_FILE);
         let written = files::replace(&path, text, None);
         written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
     }
@@ -128,7 +131,8 @@ impl Settings {
             [("ssl_cert_file", &config.ssl_cert_file, "cert"), ("ssl_key_file", &config.ssl_key_file, "key")]
         {
             if install_root.at(file).parent() != Some(&directory) {
-                let message = format!("{key} in {CONFIG} is {}, outside of {CERTIFICATES}", file.display());
+                let message =
+                    format!("{key} in {CONFIG_FILE} is {}, outside of {CERTIFICATES}", file.display());
                 return Err(Failure::usage(message).hint_unchanged(&format!(
                     "The unit lets the node renew its certificate only there. Nothing was changed; `p2pctl config set {key} \
                      {CERTIFICATES}/{node}_{kind}.pem{flag}` fixes it"
@@ -149,12 +153,12 @@ impl Settings {
     }
 
     /// The address on which the node listens.
-    pub(super) fn listens(&self) -> SocketAddr {
+    pub(super) fn listen_address(&self) -> SocketAddr {
         SocketAddr::new(self.config.bind_address, self.config.port)
     }
 
     /// The address at which this host reaches its own node.
-    pub(super) fn reached(&self) -> SocketAddr {
+    pub(super) fn local_address(&self) -> SocketAddr {
         let ip = match self.config.bind_address {
             IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -176,7 +180,7 @@ mod tests {
     fn draft(node: Option<&str>, socket: bool) -> Result<Settings, Failure> {
         let mut options = NodeOptions::default();
         options.node = node.map(|node| node.parse().expect("an id"));
-        let draft = Draft {
+        let draft = DraftSettings {
             role: Role::Worker,
             node: Some("bound".parse().expect("an id")),
             coordinator_addresses: vec!["10.0.0.1:8001".to_owned()],
@@ -193,9 +197,9 @@ mod tests {
         assert_eq!(config.coordinator_addresses[0].to_string(), "10.0.0.1:8001");
         assert_eq!(config.listen_socket.as_deref(), Some(SOCKET.as_ref()));
         assert_eq!(config.ssl_key_file.to_str(), Some("/etc/p2p/certs/w-1_key.pem"));
-        assert_eq!(config.state_directory.to_str(), Some(STATE));
+        assert_eq!(config.state_directory.to_str(), Some(STATE_DIRECTORY));
         assert!(text.lines().count() < 12 && text.contains("config show-defaults"), "{text}");
-        assert_eq!(settings.reached().to_string(), "127.0.0.1:8001");
+        assert_eq!(settings.local_address().to_string(), "127.0.0.1:8001");
     }
 
     #[test]

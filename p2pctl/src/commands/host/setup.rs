@@ -2,11 +2,11 @@
 
 use super::{
     HostOptions, certificates,
-    install_root::{CERTIFICATES, CONFIG, CONFIG_DIRECTORY, InstallRoot, STATE},
+    install_root::{CERTIFICATES, CONFIG_DIRECTORY, CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     rights::{Owners, USER},
-    service::{self, Manager, Process, UNIT},
+    service::{self, NodeProcess, ServiceManager, UNIT},
     settings::Settings,
-    steps::{Steps, Summary},
+    steps::{NodeSummary, Steps},
 };
 use crate::{
     commands::members::alive_at,
@@ -26,33 +26,33 @@ use tokio::time::{Instant, sleep};
 
 /// The time limit for a started node to see the cluster.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The polling interval.
-const READY_DELAY: Duration = Duration::from_millis(150);
-/// Contains the first port that does not require root.
-const UNPRIVILEGED_PORTS: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
+/// The polling interval while the node is not ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// The file that contains the first port that does not require root.
+const UNPRIVILEGED_PORT_START: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
 
 /// A host that is being set up.
 pub(super) struct Setup<'a> {
     pub(super) install_root: InstallRoot,
     pub(super) steps: Steps<'a>,
-    manager: Manager,
+    manager: ServiceManager,
 }
 
 impl<'a> Setup<'a> {
     /// Prepares the setup, without changing anything.
-    pub(super) fn begin(options: &HostOptions, verb: &str, output: &'a Output) -> Result<Self, Failure> {
+    pub(super) fn new(options: &HostOptions, verb: &str, output: &'a Output) -> Result<Self, Failure> {
         let install_root = InstallRoot::of(options, verb)?;
         install_root.require_daemon()?;
-        let manager = Manager::of(&install_root);
+        let manager = ServiceManager::of(&install_root);
         Ok(Self { install_root, steps: Steps::new(output, options.dry_run), manager })
     }
 
     /// Whether the directory of the node's socket is created at each start: by systemd, or by the command that is printed.
     pub(super) fn has_socket(&self) -> bool {
-        self.install_root.is_this_host() || self.manager != Manager::Nobody
+        self.install_root.is_this_host() || self.manager != ServiceManager::Unsupported
     }
 
-    /// Checks the address that other nodes will dial: a detected one must not be a loopback address.
+    /// Checks the address that other nodes will dial: a detected address must not be a loopback address.
     pub(super) async fn check_address(&mut self, settings: &Settings) -> Result<(), Failure> {
         let Some(address) = dialled_address(&self.install_root, settings).await else { return Ok(()) };
         if address.ip().is_loopback() && !has_configured_address(settings) {
@@ -61,7 +61,7 @@ impl<'a> Setup<'a> {
                 "Set it with --advertise IP: `ip -brief address` lists the candidates; 127.0.0.1 limits the cluster to this host",
             ));
         }
-        if address.is_ipv6() && settings.listens().is_ipv4() {
+        if address.is_ipv6() && settings.listen_address().is_ipv4() {
             let message = format!("others would dial {address}, but the node listens on IPv4 only");
             let flag = self.install_root.config_flag();
             return Err(Failure::usage(message)
@@ -70,16 +70,17 @@ impl<'a> Setup<'a> {
         self.steps.checked("address", format!("others will dial {address}"))
     }
 
-    /// Opens the node's port, to check that it is free, and to let the coordinator connect to it. None if the node itself is
+    /// Opens the node's port, to check that it is free, and to let the coordinator connect to it. `None` if the node itself is
     /// already listening.
     pub(super) fn reserve_port(&mut self, settings: &Settings) -> Result<Option<TcpListener>, Failure> {
-        if Process::find(&self.install_root)?.is_some() {
+        if NodeProcess::find(&self.install_root)?.is_some() {
             return Ok(None);
         }
-        let address = settings.listens();
+        let address = settings.listen_address();
         let port = address.port();
-        let least = fs::read_to_string(UNPRIVILEGED_PORTS).ok().and_then(|text| text.trim().parse().ok());
-        if least.is_some_and(|least: u16| port < least) {
+        let first_unprivileged =
+            fs::read_to_string(UNPRIVILEGED_PORT_START).ok().and_then(|text| text.trim().parse().ok());
+        if first_unprivileged.is_some_and(|first_unprivileged: u16| port < first_unprivileged) {
             return Err(Failure::usage(format!("port {port} requires root, but the node runs as {USER}"))
                 .hint("Choose a port above 1023 with --port"));
         }
@@ -98,10 +99,11 @@ impl<'a> Setup<'a> {
     /// Creates the node's user and directories.
     pub(super) fn create_directories(&mut self) -> Result<Owners, Failure> {
         let dry_run = self.steps.dry_run();
-        let found = Owners::find(&self.install_root)?;
-        let names =
-            [CONFIG_DIRECTORY, STATE].map(|path| self.install_root.at(path).display().to_string()).join(", ");
-        let owners = match found {
+        let existing_owners = Owners::find(&self.install_root)?;
+        let names = [CONFIG_DIRECTORY, STATE_DIRECTORY]
+            .map(|path| self.install_root.at(path).display().to_string())
+            .join(", ");
+        let owners = match existing_owners {
             Some(owners) => owners,
             None if dry_run => {
                 self.steps.changed("user", USER)?;
@@ -109,24 +111,24 @@ impl<'a> Setup<'a> {
                 return Ok(Owners::NONE);
             }
             None => {
-                let owners = Owners::make(&self.install_root)?;
+                let owners = Owners::create(&self.install_root)?;
                 self.steps.changed("user", USER)?;
                 owners
             }
         };
-        let wanted = [
-            (CONFIG_DIRECTORY, owners.readable(0o750)),
-            (CERTIFICATES, owners.owned(Some(certificates::DIRECTORY_MODE))),
-            (STATE, owners.owned(Some(0o700))),
+        let expected = [
+            (CONFIG_DIRECTORY, owners.readable_by_node(0o750)),
+            (CERTIFICATES, owners.owned_by_node(Some(certificates::DIRECTORY_MODE))),
+            (STATE_DIRECTORY, owners.owned_by_node(Some(0o700))),
         ];
-        let wanted = wanted.map(|(path, rights)| (self.install_root.at(path), rights));
-        let wrong: Vec<_> = wanted.iter().filter(|(path, rights)| !rights.hold(path)).collect();
+        let expected = expected.map(|(path, rights)| (self.install_root.at(path), rights));
+        let wrong: Vec<_> = expected.iter().filter(|(path, rights)| !rights.are_set_on(path)).collect();
         if !dry_run {
             for (path, rights) in &wrong {
-                rights.directory(path)?;
+                rights.create_directory(path)?;
             }
         }
-        self.steps.settled("directories", !wrong.is_empty(), names)?;
+        self.steps.record_change_if("directories", !wrong.is_empty(), names)?;
         Ok(owners)
     }
 
@@ -138,76 +140,77 @@ impl<'a> Setup<'a> {
         owners: Owners,
     ) -> Result<(), Failure> {
         let files = self.install_root.identity(&settings.config);
-        let given = certificates::are_given(&files, owners);
-        if !given && !self.steps.dry_run() {
-            certificates::give(&files, owners)?;
+        let has_owner = certificates::have_owner(&files, owners);
+        if !has_owner && !self.steps.dry_run() {
+            certificates::set_owner(&files, owners)?;
         }
-        self.steps.settled("certificate", !given, certificates::described(identity.spiffe()))
+        self.steps.record_change_if("certificate", !has_owner, certificates::describe(identity.spiffe()))
     }
 
     /// Writes the configuration if there is none.
     pub(super) fn write_configuration(&mut self, settings: &Settings, owners: Owners) -> Result<(), Failure> {
-        let path = self.install_root.at(CONFIG);
-        let rights = owners.readable(0o640);
-        let changes = settings.is_new() || !rights.hold(&path);
+        let path = self.install_root.at(CONFIG_FILE);
+        let rights = owners.readable_by_node(0o640);
+        let is_change = settings.is_new() || !rights.are_set_on(&path);
         if !self.steps.dry_run() {
             settings.write(&self.install_root)?;
-            rights.file(&path)?;
+            rights.apply_to_file(&path)?;
         }
-        self.steps.settled("configuration", changes, path.display().to_string())
+        self.steps.record_change_if("configuration", is_change, path.display().to_string())
     }
 
-    /// Enables and starts the node, and waits until it is serving and sees `others` more nodes. Returns whether it is running.
+    /// Enables and starts the node, and waits until it is serving and sees `other_nodes` more nodes. Returns whether it is
+    /// running.
     pub(super) async fn start_service(
         &mut self,
         settings: &Settings,
-        others: usize,
+        other_nodes: usize,
     ) -> Result<bool, Failure> {
         let dry_run = self.steps.dry_run();
-        if self.manager == Manager::Nobody {
-            return Ok(Process::find(&self.install_root)?.is_some());
+        if self.manager == ServiceManager::Unsupported {
+            return Ok(NodeProcess::find(&self.install_root)?.is_some());
         }
-        let new = service::install_unit(&self.install_root, dry_run)?;
-        let enabled = !new && service::is_enabled(&self.install_root).await?;
+        let is_newly_installed = service::install_unit(&self.install_root, dry_run)?;
+        let enabled = !is_newly_installed && service::is_enabled(&self.install_root).await?;
         if !enabled && !dry_run {
             service::enable(&self.install_root).await?;
         }
-        self.steps.settled("unit", !enabled, format!("{UNIT}: enabled"))?;
-        if self.manager == Manager::SystemdLater {
-            return Ok(Process::find(&self.install_root)?.is_some());
+        self.steps.record_change_if("unit", !enabled, format!("{UNIT}: enabled"))?;
+        if self.manager == ServiceManager::SystemdLater {
+            return Ok(NodeProcess::find(&self.install_root)?.is_some());
         }
-        let active = !new && service::is_active(&self.install_root).await?;
+        let active = !is_newly_installed && service::is_active(&self.install_root).await?;
         if !active && !dry_run {
             service::start(&self.install_root).await?;
         }
-        // Also if it was already running: the previous run may have failed because the node saw no others.
+        // Waits even if the node was already running: the previous run may have failed because the node saw no other nodes.
         if !dry_run {
-            self.wait_until_ready(settings, others).await?;
+            self.wait_until_ready(settings, other_nodes).await?;
         }
-        self.steps.settled("node", !active, format!("{UNIT}: running"))?;
+        self.steps.record_change_if("node", !active, format!("{UNIT}: running"))?;
         Ok(true)
     }
 
-    /// Polls the node, with its own certificate, until it sees `others` more nodes alive. Fails after `READY_TIMEOUT`.
-    async fn wait_until_ready(&self, settings: &Settings, others: usize) -> Result<(), Failure> {
+    /// Polls the node, with its own certificate, until it sees `other_nodes` more nodes alive. Fails after `READY_TIMEOUT`.
+    async fn wait_until_ready(&self, settings: &Settings, other_nodes: usize) -> Result<(), Failure> {
         let files = self.install_root.identity(&settings.config);
         let options = certificates::connect_as_node(settings, &files)?;
-        let sees_them = async {
-            let until = Instant::now() + READY_TIMEOUT;
+        let poll = async {
+            let deadline = Instant::now() + READY_TIMEOUT;
             loop {
                 let alive = alive_at(&options).await;
-                if alive.as_ref().is_ok_and(|(_, alive)| *alive > others) || Instant::now() >= until {
+                if alive.as_ref().is_ok_and(|(_, alive)| *alive > other_nodes) || Instant::now() >= deadline {
                     return alive.map(|(_, alive)| alive);
                 }
-                sleep(READY_DELAY).await;
+                sleep(READY_POLL_INTERVAL).await;
             }
         };
-        check_ready(waiting("waiting until the node sees the cluster", sees_them).await, others)
+        check_ready(waiting("waiting until the node sees the cluster", poll).await, other_nodes)
     }
 
     /// Explains how to start the node without systemd.
-    pub(super) fn print_how_to_start(&self, runs: bool) {
-        if runs || !self.install_root.is_this_host() {
+    pub(super) fn print_how_to_start(&self, is_running: bool) {
+        if is_running || !self.install_root.is_this_host() {
             return;
         }
         self.steps.output().note(&format!(
@@ -217,12 +220,12 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// Fails unless the node has answered, and sees `others` more nodes. The count `alive` includes the node itself.
-fn check_ready(alive: Result<usize, CallError>, others: usize) -> Result<(), Failure> {
+/// Fails unless the node has responded, and sees `other_nodes` more nodes. The count `alive` includes the node itself.
+fn check_ready(alive: Result<usize, CallError>, other_nodes: usize) -> Result<(), Failure> {
     let seconds = READY_TIMEOUT.as_secs();
     let advice = "It keeps trying; see `journalctl -u p2p-node`";
     match alive {
-        Ok(alive) if alive > others => Ok(()),
+        Ok(alive) if alive > other_nodes => Ok(()),
         Ok(_) => {
             Err(Failure::timed_out(format!("the node is running, but sees no other node after {seconds} s"))
                 .hint(advice))
@@ -233,8 +236,12 @@ fn check_ready(alive: Result<usize, CallError>, others: usize) -> Result<(), Fai
 }
 
 /// Describes the node in the output.
-pub(super) async fn summary(install_root: &InstallRoot, settings: &Settings, cluster: &ClusterId) -> Summary {
-    Summary {
+pub(super) async fn summary(
+    install_root: &InstallRoot,
+    settings: &Settings,
+    cluster: &ClusterId,
+) -> NodeSummary {
+    NodeSummary {
         node_id: settings.config.node_id.to_string(),
         cluster_id: cluster.to_string(),
         role: settings.role().to_string(),
@@ -247,7 +254,7 @@ pub(super) async fn dialled_address(install_root: &InstallRoot, settings: &Setti
     if settings.config.outbound_only || (!install_root.is_this_host() && !has_configured_address(settings)) {
         return None;
     }
-    advertise::addresses(&settings.config, settings.listens()).await.first().copied()
+    advertise::addresses(&settings.config, settings.listen_address()).await.first().copied()
 }
 
 /// Whether the configuration sets the address that others will dial.

@@ -22,12 +22,12 @@ enum StepResult {
     Checked,
     /// Nothing had to be changed.
     Unchanged,
-    /// It changed something, or with `--dry-run` would have.
+    /// The step has changed something, or with `--dry-run` would have.
     Changed,
 }
 
 #[derive(Debug, Serialize)]
-struct Step {
+struct StepRecord {
     step: &'static str,
     result: StepResult,
     detail: String,
@@ -35,40 +35,44 @@ struct Step {
 
 /// The host's node, for the structured output.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Summary {
+pub(super) struct NodeSummary {
     pub(super) node_id: String,
     pub(super) cluster_id: String,
     pub(super) role: String,
-    /// The address at which others connect to it, as far as this host can tell.
+    /// The address at which other nodes connect to it, as far as this host knows.
     pub(super) address: Option<SocketAddr>,
 }
 
+/// The structured output.
 #[derive(Serialize)]
-struct Done<'a> {
+struct HostReport<'a> {
     #[serde(flatten)]
-    summary: &'a Summary,
+    summary: &'a NodeSummary,
     changed: bool,
     dry_run: bool,
-    steps: &'a [Step],
+    steps: &'a [StepRecord],
 }
 
 /// The steps of one run, in order.
 pub(super) struct Steps<'a> {
     output: &'a Output,
     dry_run: bool,
-    taken: Vec<Step>,
+    records: Vec<StepRecord>,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for NodeSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} is a {} of cluster {}", self.node_id, self.role, self.cluster_id)?;
-        self.address.map_or(Ok(()), |address| write!(f, " at {address}"))
+        match self.address {
+            Some(address) => write!(f, " at {address}"),
+            None => Ok(()),
+        }
     }
 }
 
 impl<'a> Steps<'a> {
     pub(super) fn new(output: &'a Output, dry_run: bool) -> Self {
-        Self { output, dry_run, taken: Vec::new() }
+        Self { output, dry_run, records: Vec::new() }
     }
 
     /// Whether changes are only reported.
@@ -83,34 +87,34 @@ impl<'a> Steps<'a> {
 
     /// Records a check that passed.
     pub(super) fn checked(&mut self, step: &'static str, detail: impl Into<String>) -> Result<(), Failure> {
-        self.take(step, StepResult::Checked, detail.into())
+        self.record(step, StepResult::Checked, detail.into())
     }
 
     /// Records a step that had nothing to do.
     pub(super) fn unchanged(&mut self, step: &'static str, detail: impl Into<String>) -> Result<(), Failure> {
-        self.take(step, StepResult::Unchanged, detail.into())
+        self.record(step, StepResult::Unchanged, detail.into())
     }
 
     /// Records a step that changed something, or would have.
     pub(super) fn changed(&mut self, step: &'static str, detail: impl Into<String>) -> Result<(), Failure> {
-        self.take(step, StepResult::Changed, detail.into())
+        self.record(step, StepResult::Changed, detail.into())
     }
 
-    /// Records a step that changed something if `changed`.
-    pub(super) fn settled(
+    /// Records a step as changed if `changed`, and otherwise as unchanged.
+    pub(super) fn record_change_if(
         &mut self,
         step: &'static str,
         changed: bool,
         detail: impl Into<String>,
     ) -> Result<(), Failure> {
         let result = if changed { StepResult::Changed } else { StepResult::Unchanged };
-        self.take(step, result, detail.into())
+        self.record(step, result, detail.into())
     }
 
     /// Records a step, and prints its line unless the output is structured.
-    fn take(&mut self, step: &'static str, result: StepResult, detail: String) -> Result<(), Failure> {
+    fn record(&mut self, step: &'static str, result: StepResult, detail: String) -> Result<(), Failure> {
         if !self.output.format().is_structured() {
-            let (word, tone) = match result {
+            let (label, tone) = match result {
                 StepResult::Checked => ("checked", Tone::Good),
                 StepResult::Unchanged => ("unchanged", Tone::Dim),
                 StepResult::Changed if self.dry_run => ("would change", Tone::Warn),
@@ -120,36 +124,40 @@ impl<'a> Steps<'a> {
             let padded = |text: &str, tone, width| Cell::new(text, tone).padded(width);
             line.row(vec![
                 padded(step, Tone::Plain, STEP_WIDTH),
-                padded(word, tone, RESULT_WIDTH),
+                padded(label, tone, RESULT_WIDTH),
                 detail.as_str().into(),
             ]);
             self.output.data(&self.output.render(&line))?;
         }
-        self.taken.push(Step { step, result, detail });
+        self.records.push(StepRecord { step, result, detail });
         Ok(())
     }
 
     /// Whether any step changed something, or would have.
     pub(super) fn any_changed(&self) -> bool {
-        self.taken.iter().any(|step| step.result == StepResult::Changed)
+        self.records.iter().any(|step| step.result == StepResult::Changed)
     }
 
     /// Ends a successful run. `state` describes the result for people.
-    pub(super) fn finish(&self, summary: &Summary, state: &str) -> Outcome {
+    pub(super) fn finish(&self, summary: &NodeSummary, state: &str) -> Outcome {
         let changed = self.any_changed();
-        let done = Done { summary, changed, dry_run: self.dry_run, steps: &self.taken };
-        self.output.object("Host", &done, |_| match (self.dry_run, changed) {
-            (true, true) => "Nothing was changed: this was a dry run.\n".to_owned(),
-            (_, false) => format!("unchanged: {state}\n"),
-            (false, true) => format!("{state}\n"),
+        let report = HostReport { summary, changed, dry_run: self.dry_run, steps: &self.records };
+        self.output.object("Host", &report, |_| {
+            if !changed {
+                format!("unchanged: {state}\n")
+            } else if self.dry_run {
+                "Nothing was changed: this was a dry run.\n".to_owned()
+            } else {
+                format!("{state}\n")
+            }
         })?;
         Ok(Exit::Success)
     }
 
     /// Adds to a failure what has been changed so far, and how to continue.
-    pub(super) fn stopped(&self, mut failure: Failure) -> Failure {
+    pub(super) fn with_progress(&self, mut failure: Failure) -> Failure {
         let done: Vec<&str> = self
-            .taken
+            .records
             .iter()
             .filter(|step| step.result == StepResult::Changed)
             .map(|step| step.step)
@@ -160,7 +168,7 @@ impl<'a> Steps<'a> {
             [] => "Nothing was changed".to_owned(),
             done => format!("Done so far: {}. Fix the cause, then run it again", done.join(", ")),
         };
-        // Log lines come after the sentences.
+        // The message may end with lines of the journal. The hint belongs before them.
         let (sentences, log) = match failure.message.split_once('\n') {
             Some((sentences, log)) => (sentences.to_owned(), format!("\n{log}")),
             None => (std::mem::take(&mut failure.message), String::new()),
@@ -181,13 +189,14 @@ mod tests {
     fn a_failure_says_what_state_it_left() {
         let output = Output::new(Format::Json);
         let mut steps = Steps::new(&output, false);
-        let left = |steps: &Steps<'_>| steps.stopped(Failure::other("it broke\n  | why")).message;
+        let message_after =
+            |steps: &Steps<'_>| steps.with_progress(Failure::other("it broke\n  | why")).message;
         steps.checked("port", "free").expect("told");
-        assert_eq!(left(&steps), "it broke. Nothing was changed\n  | why");
+        assert_eq!(message_after(&steps), "it broke. Nothing was changed\n  | why");
         steps.changed("certificate", "made").expect("told");
         steps.changed("configuration", "written").expect("told");
         assert_eq!(
-            left(&steps),
+            message_after(&steps),
             "it broke. Done so far: certificate, configuration. Fix the cause, then run it again\n  | why"
         );
     }

@@ -2,7 +2,7 @@
 
 use super::{
     check,
-    edit::{EditOptions, refused},
+    edit::{EditOptions, refused_edit},
     listen, methods, providers,
 };
 use crate::{
@@ -89,7 +89,7 @@ pub(crate) struct AllowArgs {
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
-    // The edit runs again after a conflict, and its last run counts.
+    // The edit runs again after a conflict, so this has the listener of its last run.
     let listener = RefCell::new(None);
     let edit = async |draft: &mut Draft| {
         let earlier_nodes = args.nodes_in(draft);
@@ -97,7 +97,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
         let is_redeclared = draft.is_changed();
         grant(args, &named, draft, session).await?;
         if !args.providers.is_empty() {
-            draft.provide(&providers::name_of(&args.service), &args.providers).map_err(refused)?;
+            draft.provide(&providers::name_of(&args.service), &args.providers).map_err(refused_edit)?;
         }
         let is_file = args.edit.file.is_some();
         if let Some(workload) = &args.workload {
@@ -107,7 +107,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
             }
             draft.warn_of_missing_listeners(workload, &earlier_nodes);
             if is_redeclared {
-                check_user(draft, workload, session, output).await?;
+                check_user_is_unique(draft, workload, session, output).await?;
             }
         }
         providers::add_announcers(draft, is_file, session, output).await
@@ -120,7 +120,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     if !args.entries().is_empty() {
         output.note(&other_callers(&draft, &named, &args.entries()));
     }
-    let has_next_step = args.edit.note_next_step(output);
+    let has_next_step = args.edit.print_next_step(output);
     if !has_next_step && let Some(workload) = &args.workload {
         output.note(&listen::how_to_connect(&draft, workload, &args.service, listener.take().as_ref()));
     }
@@ -149,7 +149,7 @@ fn declare_workload(args: &AllowArgs, draft: &mut Draft) -> Result<(), Failure> 
         nodes: args.nodes.clone(),
         replace: args.replace,
     };
-    draft.declare(&declaration, args.interface.as_ref(), &args.service).map_err(refused)
+    draft.declare(&declaration, args.interface.as_ref(), &args.service).map_err(refused_edit)
 }
 
 /// Adds the callers to the rules of the `named` methods.
@@ -163,27 +163,28 @@ async fn grant(
         check_caller(draft, caller)?;
     }
     let mut granted = named.clone();
-    // The cluster is asked for the protocol only where it matters: a TCP service has two spellings.
+    // The protocol is requested from the cluster only where it matters: a rule can name a TCP service as `NAME/*` or by its
+    // method.
     let has_tcp_rule =
         draft.parts_of(named).iter().any(|part| part.glob.to_string().ends_with(Protocol::TCP_METHOD));
     if args.protocol.is_none() && has_tcp_rule {
         granted.protocol = methods::registered_protocol(&args.service, session).await;
     }
     for entry in args.entries() {
-        draft.allow(&granted, &entry).map_err(refused)?;
+        draft.allow(&granted, &entry).map_err(refused_edit)?;
     }
-    draft.warnings.extend(lower_case_verb(named));
-    draft.warnings.extend(args.callers.iter().filter_map(prefixed_subject));
+    draft.warnings.extend(lower_case_verb_warning(named));
+    draft.warnings.extend(args.callers.iter().filter_map(prefixed_subject_warning));
     Ok(())
 }
 
 /// A warning if a subject is written as `token:SUBJECT`.
-fn prefixed_subject(caller: &Allow) -> Option<String> {
+fn prefixed_subject_warning(caller: &Allow) -> Option<String> {
     let subject = quoted(caller.to_string().strip_prefix("token:")?);
     Some(format!("no token can be issued for {caller}; for the subject, write --caller {subject}"))
 }
 
-/// Refuses a workload that is not declared, and the subject of tokens where a workload is probably meant.
+/// Refuses a workload that is not declared, and a token subject that is also the name of a workload, which is probably meant.
 fn check_caller(draft: &Draft, caller: &Allow) -> Result<(), Failure> {
     let name = caller.to_string();
     if matches!(caller, Allow::Subject(_)) && draft.policy().workloads.contains_key(name.as_str()) {
@@ -199,7 +200,7 @@ fn check_caller(draft: &Draft, caller: &Allow) -> Result<(), Failure> {
 }
 
 /// A warning if the method is an HTTP verb in lower case.
-fn lower_case_verb(named: &Methods) -> Option<String> {
+fn lower_case_verb_warning(named: &Methods) -> Option<String> {
     if named.protocol == Some(Protocol::Grpc) {
         return None;
     }
@@ -209,31 +210,40 @@ fn lower_case_verb(named: &Methods) -> Option<String> {
     Some(format!("{text} matches no HTTP request; did you mean {service}/{verb}?"))
 }
 
-/// Refuses the workload `name` if a coordinator finds that another one has the same Unix user, and warns if none can be asked. A
-/// user is only one workload, so a second one, by uid instead of name, would take the rights of the first or get none.
-async fn check_user(
+/// Refuses the workload `name` if a coordinator finds that another workload has the same Unix user. Warns if no coordinator
+/// responds. A user is only one workload, so a second workload, by uid instead of name, would take the rights of the first or get
+/// no rights.
+async fn check_user_is_unique(
     draft: &mut Draft,
     name: &NodeId,
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let namesakes = listed(draft.possible_namesakes(name));
-    if namesakes.is_empty() {
+    let candidates = listed(draft.possible_namesakes(name));
+    if candidates.is_empty() {
         return Ok(());
     }
-    let Some(checked) = check::at_cluster(&draft.finish().map_err(refused)?, session, output).await else {
+    let Some(checked) =
+        check::check_at_cluster(&draft.finish().map_err(refused_edit)?, session, output).await
+    else {
         draft.warnings.push(format!(
-            "check that workload {name} has another Unix user than {namesakes}; a user is only one workload"
+            "check that workload {name} has another Unix user than {candidates}; a user is only one workload"
         ));
         return Ok(());
     };
-    let mut pairs = checked.same_user.iter().flat_map(|(one, other)| [(one, other), (other, one)]);
-    match pairs.find(|(own, _)| *own == name.as_str()) {
-        Some((_, other)) => Err(Failure::usage(format!(
+    for (first, second) in &checked.same_user {
+        let other = if first == name.as_str() {
+            second
+        } else if second == name.as_str() {
+            first
+        } else {
+            continue;
+        };
+        return Err(Failure::usage(format!(
             "that user is already a workload; use --workload {other} without --user"
-        ))),
-        None => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 /// One line on who else is admitted, and how to close that.
@@ -245,11 +255,11 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
     let names: BTreeSet<_> = by_rule.iter().map(|admission| admission.caller.to_string()).collect();
     let mut groups = Vec::new();
     if !names.is_empty() {
-        let mut shown: Vec<String> = names.iter().take(NAMED_MAX).cloned().collect();
+        let mut first_names: Vec<String> = names.iter().take(NAMED_MAX).cloned().collect();
         if names.len() > NAMED_MAX {
-            shown.push(format!("{} more", names.len() - NAMED_MAX));
+            first_names.push(format!("{} more", names.len() - NAMED_MAX));
         }
-        let names = listed(shown);
+        let names = listed(first_names);
         groups.push(format!("{names} (to remove one: p2pctl policy disallow {service} --caller CALLER)"));
     }
     if unlisted.iter().any(|admission| admission.is_audited) {

@@ -40,7 +40,7 @@ pub(crate) struct ApplyArgs {
     /// Policy file in YAML, or - for stdin
     file: PathBuf,
     #[command(flatten)]
-    base: Base,
+    base: BaseVersionArgs,
 }
 
 /// Applies an earlier version of the policy again
@@ -59,11 +59,11 @@ pub(crate) struct RollbackArgs {
     #[arg(long, value_name = "VERSION")]
     to: Option<u64>,
     #[command(flatten)]
-    base: Base,
+    base: BaseVersionArgs,
 }
 
 #[derive(Debug, Args)]
-struct Base {
+struct BaseVersionArgs {
     /// Make the change only if the current policy has this version. Use 0 if the cluster has no policy yet
     #[arg(long, value_name = "VERSION")]
     base_version: Option<u64>,
@@ -87,10 +87,10 @@ struct Applied<'a> {
 pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let Reviewed { document, mut warnings } = review(&args.file, session, output).await?;
     let stats = lockouts::statistics(session).await;
-    let Change { before, after } = change(Some(document), &args.base, session, output).await?;
+    let PolicyChange { before, after } = change(Some(document), &args.base, session, output).await?;
     warnings.extend(warn_of_lockouts(&before, &after.document, stats.as_ref(), output));
-    // Whoever names the version in force has seen it.
-    if args.base.base_version.is_none() && replaces_anothers(&before, &after) {
+    // A user who names the current version has seen it.
+    if args.base.base_version.is_none() && replaces_version_of_another_user(&before, &after) {
         let warning = printable(&format!(
             "this replaces version {}, which {} has made. A change of theirs that is not in {} is undone; check the diff",
             before.version,
@@ -104,7 +104,7 @@ pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output
 }
 
 /// Whether the change has replaced a version that somebody else applied. Version 0 means that there was no policy.
-fn replaces_anothers(before: &PolicyInfo, after: &PolicyInfo) -> bool {
+fn replaces_version_of_another_user(before: &PolicyInfo, after: &PolicyInfo) -> bool {
     before.version != 0 && before.version != after.version && before.applied_by != after.applied_by
 }
 
@@ -115,27 +115,29 @@ pub(super) async fn roll_back(args: &RollbackArgs, session: &Session<'_>, output
         None => None,
     };
     let stats = lockouts::statistics(session).await;
-    let Change { before, after } = change(document, &args.base, session, output).await?;
-    // A kept version is applied even if its tests fail under this release.
-    let mut warnings =
-        p2p_config::policy::review(&after.document).err().map(|mistakes| mistakes.0).unwrap_or_default();
+    let PolicyChange { before, after } = change(document, &args.base, session, output).await?;
+    // A version from the history is applied even if its tests fail under this release, so errors are only warnings.
+    let mut warnings = match p2p_config::policy::review(&after.document) {
+        Ok(_) => Vec::new(),
+        Err(errors) => errors.0,
+    };
     super::edit::warn(&warnings, output);
     warnings.extend(warn_of_lockouts(&before, &after.document, stats.as_ref(), output));
     report(&before, &after, &warnings, output)
 }
 
-struct Change {
+struct PolicyChange {
     before: PolicyInfo,
     after: PolicyInfo,
 }
 
-/// Applies `document`, or without one the version before the present.
+/// Applies `document`. With `None`, rolls back to the previous version.
 async fn change(
     document: Option<String>,
-    base: &Base,
+    base: &BaseVersionArgs,
     session: &Session<'_>,
     output: &Output,
-) -> Result<Change, Failure> {
+) -> Result<PolicyChange, Failure> {
     let apply = async |connection: &Connection| {
         let before = connection.policy(GetPolicyRequest::default()).await?;
         let request = ApplyPolicyRequest {
@@ -143,7 +145,7 @@ async fn change(
             document: document.clone().unwrap_or_default(),
             rollback: document.is_none(),
         };
-        Ok(Change { before, after: connection.apply_policy(request).await? })
+        Ok(PolicyChange { before, after: connection.apply_policy(request).await? })
     };
     session.at_coordinator(output, apply).await
 }

@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-/// How long a check waits for the cluster, which it can do without.
+/// How long a check waits for the cluster. The check also works without a cluster.
 pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Validates a policy file and runs the tests in it
@@ -64,10 +64,10 @@ pub(super) struct Reviewed {
     pub(super) warnings: Vec<String>,
 }
 
-/// Reads a policy, and prints its warnings: those of a coordinator, if one responds.
+/// Reads and checks a policy, and prints its warnings. A coordinator checks it if one responds.
 pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) -> Result<Reviewed, Failure> {
     let (document, parsed) = read(path)?;
-    let (refusal, warnings) = match at_cluster(&document, session, output).await {
+    let (refusal, warnings) = match check_at_cluster(&document, session, output).await {
         Some(checked) => (checked.refusal, checked.warnings),
         None => (parsed.new_shared_users(&Policy::default()).join("\n"), offline_warnings(&parsed)),
     };
@@ -87,24 +87,24 @@ pub(super) fn offline_warnings(document: &Document) -> Vec<String> {
     warnings
 }
 
-/// What a coordinator says of `document`, if one responds.
-pub(super) async fn at_cluster(
+/// A coordinator's check of `document`; `None` if no coordinator responds in time.
+pub(super) async fn check_at_cluster(
     document: &str,
     session: &Session<'_>,
     output: &Output,
 ) -> Option<CheckPolicyResponse> {
     let check = async |connection: &Connection| connection.check_policy(document).await;
     let checked = tokio::time::timeout(CLUSTER_TIMEOUT, session.at_any_coordinator(output, check)).await;
-    let checked = checked.ok().and_then(Result::ok);
-    if checked.is_none() {
-        output.note("Its names were not compared with a cluster; that takes a coordinator, and an admin or a --policy token.");
+    if let Ok(Ok(response)) = checked {
+        return Some(response);
     }
-    checked
+    output.note("Its names were not compared with a cluster; that takes a coordinator, and an admin or a --policy token.");
+    None
 }
 
 /// Reads the policy at `path`, or from stdin for `-`, and checks it without a cluster.
 fn read(path: &Path) -> Result<(String, Document), Failure> {
-    let invalid = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let invalid = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let source: Box<dyn io::Read> = if path == Path::new("-") {
         Box::new(io::stdin())
     } else {
@@ -115,8 +115,8 @@ fn read(path: &Path) -> Result<(String, Document), Failure> {
     let read = text::reader(source).take(MAX_POLICY_BYTES as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|error| Failure::usage(invalid(&error)))?;
     let document = String::from_utf8_lossy(&bytes);
-    let parsed = policy::review(&document).map_err(|mistakes| {
-        Failure::usage(mistakes.0.iter().map(|error| invalid(error)).collect::<Vec<_>>().join("\n"))
+    let parsed = policy::review(&document).map_err(|errors| {
+        Failure::usage(errors.0.iter().map(|error| invalid(error)).collect::<Vec<_>>().join("\n"))
     })?;
     if let Err(error) = str::from_utf8(&bytes) {
         return Err(Failure::usage(invalid(&format!("byte {} is not UTF-8 text", error.valid_up_to() + 1))));

@@ -1,7 +1,7 @@
 //! `p2pctl policy default`
 
 use super::{
-    edit::{EditOptions, refused},
+    edit::{EditOptions, refused_edit},
     lockouts, methods,
 };
 use crate::{error::Outcome, output::Output, session::Session};
@@ -46,9 +46,9 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
         Decision::Unset => DefaultAccess::Unset,
     };
     let edit = async |draft: &mut Draft| {
-        // Under `mode: audit`, the list shows whom the default will lock out later.
+        // `audit` is turned off, so that under `mode: audit` the warnings list whom the default will lock out later.
         let before = Policy { audit: false, ..draft.policy().clone() };
-        draft.set_default(default).map_err(refused)?;
+        draft.set_default(default).map_err(refused_edit)?;
         if default == DefaultAccess::Allow {
             return Ok(());
         }
@@ -64,6 +64,6 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
         Ok(())
     };
     let (_, exit) = args.edit.run(session, output, edit).await?;
-    args.edit.note_next_step(output);
+    args.edit.print_next_step(output);
     Ok(exit)
 }

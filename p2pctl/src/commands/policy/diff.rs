@@ -15,7 +15,7 @@ use p2p_proto::v1::{GetPolicyRequest, PolicyInfo, Stats};
 use serde::Serialize;
 use std::{path::PathBuf, time::Duration};
 
-/// After this time, a diff is finished roughly.
+/// After this time, the diff algorithm settles for a diff that may not be minimal.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shows what applying a policy file would change

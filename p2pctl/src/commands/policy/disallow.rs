@@ -1,8 +1,8 @@
 //! `p2pctl policy disallow`
 
 use super::{
-    edit::{EditOptions, refused},
-    methods, slips,
+    edit::{EditOptions, refused_edit},
+    methods, typos,
     who::{caller_name, check_declared},
 };
 use crate::{
@@ -55,13 +55,13 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
     if draft.is_changed() {
-        args.edit.note_next_step(output);
+        args.edit.print_next_step(output);
     }
     let rules_before = rules_before.into_inner().unwrap_or_default();
-    let missed =
-        slips::what_was_missed(&rules_before, draft.is_changed(), &args.service, &callers, session).await;
-    if let Some(note) = missed {
-        output.note(&note);
+    let notice =
+        typos::no_effect_notice(&rules_before, draft.is_changed(), &args.service, &callers, session).await;
+    if let Some(notice) = notice {
+        output.note(&notice);
     }
     Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
 }
@@ -71,7 +71,7 @@ fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Resu
     for workload in callers.iter().filter_map(Allow::workload) {
         check_declared(draft.policy(), workload)?;
     }
-    draft.disallow(&named.glob, callers).map_err(refused)?;
+    draft.disallow(&named.glob, callers).map_err(refused_edit)?;
     if !draft.is_changed() {
         check_no_workload_is_meant(draft, callers)?;
         draft.warnings.push(format!(
@@ -122,15 +122,15 @@ fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<Stri
     let parts = draft.parts_of(named);
     let mut warnings = Vec::new();
     for caller in callers {
-        // `others:default` names no caller: it leaves those whom a rule does not list to the default.
+        // `others:default` names no caller: it applies the default to the callers that the rule does not list.
         if *caller == Allow::others_by_default() {
             continue;
         }
         for part in &parts {
             if let Some(admission) = draft.admission(part, caller) {
-                let why = cause(&admission, &part.glob, draft.policy().default);
+                let reason = cause(&admission, &part.glob, draft.policy().default);
                 warnings.push(format!(
-                    "{} may still call {}, {why}",
+                    "{} may still call {}, {reason}",
                     caller_name(&admission),
                     argument(&part.glob)
                 ));
@@ -151,20 +151,21 @@ fn cause(admission: &Admission<'_>, methods: &MethodGlob, default: DefaultAccess
                     default deny"
                 .to_owned();
         }
-        let closing = if admission.caller.workload().is_some() { "unset" } else { "deny" };
+        let stricter_default = if admission.caller.workload().is_some() { "unset" } else { "deny" };
         return format!(
-            "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default {closing}"
+            "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default {stricter_default}"
         );
     };
-    // The example of an admin or a node needs a certificate, and so the id of some cluster.
+    // `as_caller` builds a certificate for an admin or a node, which needs a cluster id. Any id will do.
     let cluster = "cluster".parse().expect("a valid id");
     let includes_caller = |entry: &Allow| as_caller(&admission.caller, &cluster, |caller| caller.is(entry));
-    let wider = rule.allow.iter().filter(|entry| includes_caller(entry));
-    let flags: String = wider.clone().map(|who| format!(" --caller {}", quoted(&who.to_string()))).collect();
+    let matching_entries = rule.allow.iter().filter(|entry| includes_caller(entry));
+    let flags: String =
+        matching_entries.clone().map(|entry| format!(" --caller {}", quoted(&entry.to_string()))).collect();
     format!(
         "since the rule in line {} lists {}; to close that: p2pctl policy disallow {}{flags}",
         rule.line,
-        listed(wider),
+        listed(matching_entries),
         argument(methods)
     )
 }

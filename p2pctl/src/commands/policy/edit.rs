@@ -1,4 +1,4 @@
-//! What `allow`, `disallow` and `default` share: reading the policy, storing the edit, and showing it.
+//! What `allow`, `disallow` and `default` share: reading the policy, storing the edit, and printing it.
 
 use super::{apply::report, check, diff::between};
 use crate::{
@@ -20,7 +20,7 @@ use std::{
 
 /// How often the edit is redone because somebody else changed the policy first.
 const MAX_CONFLICTS: u32 = 100;
-/// What each conflict adds to the longest pause before the next attempt.
+/// What each conflict adds to the maximum of the random delay before the next attempt.
 const BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
@@ -41,17 +41,17 @@ struct Proposed<'a> {
 }
 
 /// The failure of an edit that the policy does not permit.
-pub(super) fn refused(error: anyhow::Error) -> Failure {
+pub(super) fn refused_edit(error: anyhow::Error) -> Failure {
     Failure::usage(format!("{error:#}"))
 }
 
-/// The policy in force, unless the node lacks it.
+/// A draft of the current policy. Fails if the node lacks the policy.
 pub(super) fn draft_of(info: &PolicyInfo) -> Result<Draft, Failure> {
     if !info.closed.is_empty() {
         let closed = Failure::other(format!("this node lacks the cluster's policy: {}", info.closed));
         return Err(closed.hint("Ask another coordinator, or restore it with `p2pctl policy apply FILE`"));
     }
-    Draft::new(&info.document).map_err(refused)
+    Draft::new(&info.document).map_err(refused_edit)
 }
 
 pub(super) fn warn(warnings: &[String], output: &Output) {
@@ -61,8 +61,8 @@ pub(super) fn warn(warnings: &[String], output: &Output) {
 }
 
 impl EditOptions {
-    /// Applies `edit` to the file or to the policy in force, and prints the result. `edit` runs again after each conflict
-    /// with another change.
+    /// Applies `edit` to the file or to the cluster's current policy, and prints the result. `edit` runs again after each
+    /// conflict with another change.
     pub(super) async fn run(
         &self,
         session: &Session<'_>,
@@ -75,8 +75,8 @@ impl EditOptions {
         }
     }
 
-    /// Says what is left to do before the edit is in force. Returns whether anything is.
-    pub(super) fn note_next_step(&self, output: &Output) -> bool {
+    /// Prints what is left to do before the edit takes effect. Returns false if nothing is left.
+    pub(super) fn print_next_step(&self, output: &Output) -> bool {
         match &self.file {
             _ if self.dry_run => output.note("Nothing was changed. Next: repeat this without --dry-run."),
             Some(path) => {
@@ -100,9 +100,9 @@ impl EditOptions {
         }
         let option = FileOption { file: path.to_owned() };
         let file = if self.dry_run { option.read() } else { option.read_to_change() }?;
-        let mut draft = Draft::new(&file.text).map_err(|error| refused(error.context(file.name())))?;
+        let mut draft = Draft::new(&file.text).map_err(|error| refused_edit(error.context(file.name())))?;
         edit(&mut draft).await?;
-        let text = draft.finish().map_err(refused)?;
+        let text = draft.finish().map_err(refused_edit)?;
         if !self.dry_run && draft.is_changed() {
             file.replace(&text)?;
         }
@@ -112,7 +112,7 @@ impl EditOptions {
         propose(draft, &text, &diff, session, output).await
     }
 
-    /// Edits the policy in force at a coordinator, and starts over if somebody else has changed it meanwhile. Takes two requests
+    /// Edits the current policy at a coordinator, and starts over if somebody else has changed it meanwhile. Takes two requests
     /// unless there is a conflict or a new service, so that a script's edits stay within the default rate limit.
     async fn edit_cluster(
         &self,
@@ -120,15 +120,16 @@ impl EditOptions {
         output: &Output,
         edit: impl AsyncFn(&mut Draft) -> Result<(), Failure>,
     ) -> Result<(Draft, Exit), Failure> {
-        let find = async |connection: &Connection| {
+        let read_at_coordinator = async |connection: &Connection| {
             let policy = connection.policy(GetPolicyRequest::default()).await?;
-            // Without TLS, no certificate shows the role. Only coordinators respond to a request for the history.
+            // Without TLS, no certificate proves the role. Only coordinators respond to a request for the history, so that
+            // request fails at a worker.
             if connection.endpoint().is_plain() && !policy.from_coordinator {
                 connection.policy_history().await?;
             }
             Ok((connection.clone(), policy))
         };
-        let (coordinator, mut before) = session.at_coordinator(output, find).await?;
+        let (coordinator, mut before) = session.at_coordinator(output, read_at_coordinator).await?;
         let read = async || session.response(coordinator.policy(GetPolicyRequest::default())).await;
         for conflicts in 0..MAX_CONFLICTS {
             if conflicts > 0 {
@@ -137,7 +138,7 @@ impl EditOptions {
             }
             let mut draft = draft_of(&before)?;
             edit(&mut draft).await?;
-            let document = draft.finish().map_err(refused)?;
+            let document = draft.finish().map_err(refused_edit)?;
             if self.dry_run || document.is_empty() {
                 let diff = between("policy", &before.document, "policy", &document);
                 return propose(draft, &document, &diff, session, output).await;
@@ -164,7 +165,7 @@ impl EditOptions {
 /// The warnings of `policy check`.
 async fn warnings_of(document: &str, session: &Session<'_>, output: &Output) -> Vec<String> {
     let Ok(parsed) = policy::review(document) else { return Vec::new() };
-    let Some(mut checked) = check::at_cluster(document, session, output).await else {
+    let Some(mut checked) = check::check_at_cluster(document, session, output).await else {
         return check::offline_warnings(&parsed);
     };
     if !checked.refusal.is_empty() {
@@ -173,7 +174,7 @@ async fn warnings_of(document: &str, session: &Session<'_>, output: &Output) -> 
     checked.warnings
 }
 
-/// Shows an edit that is not applied.
+/// Prints an edit that is not applied to the cluster.
 async fn propose(
     mut draft: Draft,
     document: &str,

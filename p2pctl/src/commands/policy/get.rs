@@ -47,15 +47,15 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
         output.note(&format!("warning: {closed}"));
     }
     if info.version == 0 {
-        let none =
+        let message =
             if args.discarded { "this node has discarded no policy" } else { "the cluster has no policy" };
-        return Err(Failure::not_found(none));
+        return Err(Failure::not_found(message));
     }
     let when = relative(info.applied_at.as_ref(), unix_now());
     let version = info.version;
-    let by = &info.applied_by;
+    let applied_by = &info.applied_by;
     output.note(&format!(
-        "Version {version}, applied by {by} {when}; enforced on {} of {} nodes.",
+        "Version {version}, applied by {applied_by} {when}; enforced on {} of {} nodes.",
         info.enforced, info.nodes
     ));
     print(&info, output)

@@ -29,13 +29,13 @@ async fn fetch(session: &Session<'_>, output: &Output) -> Result<Vec<PolicyInfo>
 
 /// One version from the history.
 pub(super) async fn version(
-    wanted: u64,
+    number: u64,
     session: &Session<'_>,
     output: &Output,
 ) -> Result<PolicyInfo, Failure> {
-    let found = fetch(session, output).await?.into_iter().find(|info| info.version == wanted);
-    found.ok_or_else(|| {
-        Failure::not_found(format!("version {wanted} is not kept"))
+    let versions = fetch(session, output).await?;
+    versions.into_iter().find(|info| info.version == number).ok_or_else(|| {
+        Failure::not_found(format!("version {number} is not kept"))
             .hint("`p2pctl policy history` lists those that are")
     })
 }

@@ -1,6 +1,6 @@
 //! The options `--listen` and `--by-name` of `p2pctl policy allow`.
 
-use super::{edit::refused, methods};
+use super::{edit::refused_edit, methods};
 use crate::{
     commands::listeners,
     error::{Exit, Failure},
@@ -25,7 +25,7 @@ pub(super) struct ListenOptions {
     by_name: bool,
     /// Port to open on the workload's nodes: PORT, or a loopback address and port. By default, nodes accept
     /// the ports 10000 to 19999. A port for a gRPC service leads to all gRPC and HTTP services
-    #[arg(long, value_name = "ADDRESS", value_parser = address, requires = "workload")]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address, requires = "workload")]
     listen: Option<ListenAddress>,
     /// Namespace that the listener of a gRPC service leads to. By default, that of the registered service
     #[arg(long, value_name = "NAME", requires = "workload")]
@@ -33,7 +33,7 @@ pub(super) struct ListenOptions {
 }
 
 impl ListenOptions {
-    /// Whether they ask for a listener.
+    /// Whether the options request a listener.
     pub(super) fn are_given(&self) -> bool {
         self.by_name || self.listen.is_some()
     }
@@ -58,7 +58,7 @@ impl ListenOptions {
     }
 }
 
-fn address(text: &str) -> Result<ListenAddress, &'static str> {
+fn parse_address(text: &str) -> Result<ListenAddress, &'static str> {
     let address = listeners::address(text)?;
     let ip = address.socket.ip().to_canonical();
     if !ip.is_loopback() {
@@ -85,34 +85,32 @@ pub(super) async fn add(
     if protocol.is_grpc() {
         namespace = namespace_of(&target, options, is_file, session).await?;
     } else {
-        let Ok(only) = target.parse::<ServiceName>() else {
+        let Ok(service_name) = target.parse::<ServiceName>() else {
             return Err(Failure::usage(format!(
                 "a listener for {} leads to one service, not to {target}",
                 protocol.as_str()
             )));
         };
-        service = Some(only);
+        service = Some(service_name);
     }
     let mut name = None;
     if options.by_name {
-        let valid = HostName::of(namespace.as_ref(), service.as_ref());
-        name = Some(valid.map_err(|why| {
-            Failure::usage(format!("{target} can have no name: {why}")).hint("Use --listen PORT")
+        let host_name = HostName::of(namespace.as_ref(), service.as_ref());
+        name = Some(host_name.map_err(|reason| {
+            Failure::usage(format!("{target} can have no name: {reason}")).hint("Use --listen PORT")
         })?);
     }
     let ListenAddress { socket, is_localhost } = options.address(name.as_ref())?;
     let listener =
         PolicyListener { is_localhost, name, namespace, service, protocol, ..PolicyListener::at(socket) };
-    draft.listen(workload, listener.clone()).map_err(refused)?;
+    draft.listen(workload, listener.clone()).map_err(refused_edit)?;
     let declared = draft.policy().workloads.get(workload.as_str());
     if declared.is_some_and(|workload| workload.interface.is_some()) {
+        let port = if options.by_name { "PORT".to_owned() } else { socket.port().to_string() };
         draft.warnings.push(format!(
             "containers cannot reach {}; for them, run on each host: {}",
             listener.authority(),
-            command_for_containers(
-                &target,
-                &if options.by_name { "PORT".to_owned() } else { socket.port().to_string() }
-            )
+            command_for_containers(&target, &port)
         ));
     }
     Ok(listener)
@@ -132,10 +130,10 @@ async fn namespace_of(
         }
         return Ok(Some(given.clone()));
     }
-    let listed = async { session.response(session.connect().await?.list_services()).await };
-    let services = match listed.await {
+    let list_services = async { session.response(session.connect().await?.list_services()).await };
+    let services = match list_services.await {
         Ok(services) => services,
-        // The protocol is known without the list, so the user has said what the service is.
+        // The list is optional here: the protocol was found without it, so the user has declared what the service is.
         Err(failure) if is_file || failure.exit == Exit::Denied => Vec::new(),
         Err(failure) => return Err(failure),
     };
@@ -145,8 +143,8 @@ async fn namespace_of(
     Ok(namespace.filter(|namespace| namespace.strip(target).is_some()))
 }
 
-/// What the service `name` speaks. As with `listeners add`, its providers decide; without any, the `given` protocol or an
-/// existing listener does. For a file, a node is asked only if neither says.
+/// The protocol of the service `name`. As with `listeners add`, its providers decide. Without providers, the `given` protocol or
+/// an existing listener decides. For a file, a node is asked only if both of those are missing.
 async fn protocol(
     draft: &Draft,
     name: &str,
@@ -159,11 +157,11 @@ async fn protocol(
     if is_file && let Some(protocol) = fallback {
         return Ok(protocol);
     }
-    let found = async {
+    let registered = async {
         let connection = session.connect().await?;
         listeners::await_protocol(name, given, fallback, &connection, session).await
     };
-    match found.await {
+    match registered.await {
         Ok(protocol) => Ok(protocol),
         // A token that may only change the policy cannot list the services.
         Err(failure) if failure.exit == Exit::Denied => {
@@ -197,21 +195,21 @@ pub(super) fn how_to_connect(
             command_for_containers(&service, "PORT")
         );
     }
-    let mut for_service = policy.listeners.iter().filter(|listener| listener.target() == service);
+    let is_on_all_nodes =
+        |listener: &PolicyListener| NameGlob::remainder(nodes, &policy.nodes_with(listener)).is_none();
     let existing =
-        for_service.find(|listener| NameGlob::remainder(nodes, &policy.nodes_with(listener)).is_none());
-    match given.or(existing) {
-        Some(listener) => format!(
-            "On {}, clients connect to {}{}. `p2pctl doctor` reports a node that cannot open the port.",
-            listed(nodes),
-            listener.authority(),
-            listener
-                .namespace
-                .as_ref()
-                .map(|name| format!(", which leads to the namespace {name}"))
-                .unwrap_or_default()
-        ),
-        None => "If the workload's nodes have no listener for it yet, repeat this command with --by-name."
-            .to_owned(),
-    }
+        policy.listeners.iter().find(|listener| listener.target() == service && is_on_all_nodes(listener));
+    let Some(listener) = given.or(existing) else {
+        return "If the workload's nodes have no listener for it yet, repeat this command with --by-name."
+            .to_owned();
+    };
+    let namespace = match &listener.namespace {
+        Some(name) => format!(", which leads to the namespace {name}"),
+        None => String::new(),
+    };
+    format!(
+        "On {}, clients connect to {}{namespace}. `p2pctl doctor` reports a node that cannot open the port.",
+        listed(nodes),
+        listener.authority()
+    )
 }

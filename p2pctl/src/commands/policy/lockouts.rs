@@ -29,11 +29,11 @@ pub(super) fn warnings(before: &Policy, after: &Policy, stats: Option<&Stats>) -
     }
     let mut warnings = Vec::new();
     for row in in_use.filter(|row| row.by == "caller") {
-        let caller = Caller::of(row);
-        // The statistics count callers and methods apart, so each caller of a service is tried with all of them.
+        let caller = RecentCaller::of(row);
+        // The statistics count callers and methods separately, so each caller of a service is tried with all methods in use.
         let mut lost = BTreeMap::<String, Vec<&String>>::new();
         for path in methods.get(row.service.as_str()).into_iter().flatten() {
-            if let Some(condition) = caller.loss(before, after, path) {
+            if let Some(condition) = caller.lockout_condition(before, after, path) {
                 lost.entry(condition).or_default().push(path);
             }
         }
@@ -55,7 +55,7 @@ pub(super) fn warnings(before: &Policy, after: &Policy, stats: Option<&Stats>) -
     warnings
 }
 
-/// Whether `row` counts a call that was not refused for its credentials or rights, or one in flight.
+/// Whether `row` includes a call in flight, or a call that was not refused for its credentials or rights.
 fn has_admitted_calls(row: &StatsRow) -> bool {
     let denied: u64 =
         ["PERMISSION_DENIED", "UNAUTHENTICATED"].iter().filter_map(|code| row.errors.get(*code)).sum();
@@ -63,31 +63,32 @@ fn has_admitted_calls(row: &StatsRow) -> bool {
 }
 
 /// A caller of one service.
-struct Caller {
-    who: Allow,
-    /// Whether it comes through a listener for TCP or HTTP, where no default admits it.
+struct RecentCaller {
+    principal: Allow,
+    /// Whether the caller comes through a listener for TCP or HTTP, where no default admits it.
     needs_rule: bool,
-    /// Any will do, since a caller's certificate names its own.
+    /// The cluster id for the caller's example certificate. Any id will do, since a real certificate names its own cluster.
     cluster: ClusterId,
 }
 
-impl Caller {
+impl RecentCaller {
     fn of(row: &StatsRow) -> Self {
-        let who: Allow = row.name.parse().unwrap_or(Allow::Anonymous);
-        let needs_rule = who.workload().is_some() && (row.tcp || row.http);
-        Self { who, needs_rule, cluster: "cluster".parse().expect("a valid id") }
+        let principal: Allow = row.name.parse().unwrap_or(Allow::Anonymous);
+        let needs_rule = principal.workload().is_some() && (row.tcp || row.http);
+        Self { principal, needs_rule, cluster: "cluster".parse().expect("a valid id") }
     }
 
-    /// The condition under which it loses the method `path`, as the end of a sentence; empty if there is none. The statistics
-    /// do not say where a call has entered.
-    fn loss(&self, before: &Policy, after: &Policy, path: &str) -> Option<String> {
+    /// The condition under which the caller loses access to the method `path`, as the end of a sentence. Empty if the caller
+    /// loses access in any case, and `None` if it loses nothing. There are conditions because the statistics do not say where a
+    /// call has entered.
+    fn lockout_condition(&self, before: &Policy, after: &Policy, path: &str) -> Option<String> {
         let old = self.decision(before, path);
         let new = self.decision(after, path);
         if !old.allowed && !old.is_left_to_provider {
             return None;
         }
         // The statistics know a client only by its workload, which may have been renamed.
-        if let Some(workload) = self.who.workload()
+        if let Some(workload) = self.principal.workload()
             && !after.workloads.contains_key(workload)
             && after.workloads.keys().any(|name| !before.workloads.contains_key(name))
         {
@@ -99,7 +100,7 @@ impl Caller {
         if !new.allowed {
             return Some(String::new());
         }
-        if let Some(workload) = self.who.workload() {
+        if let Some(workload) = self.principal.workload() {
             return narrowing(workload, before, after);
         }
         if self.is_admitted_through_worker(before, path) && !self.is_admitted_through_worker(after, path) {
@@ -109,21 +110,22 @@ impl Caller {
     }
 
     fn decision(&self, policy: &Policy, path: &str) -> Decision {
-        let decision = as_caller(&self.who, &self.cluster, |caller| policy.decide_typical(caller, path));
+        let decision =
+            as_caller(&self.principal, &self.cluster, |caller| policy.decide_typical(caller, path));
         if self.needs_rule { decision.without_defaults() } else { decision }
     }
 
     fn is_admitted_through_worker(&self, policy: &Policy, path: &str) -> bool {
         let worker =
             SpiffeId::new(self.cluster.clone(), Role::Worker, "any-worker".parse().expect("a valid id"));
-        let is_admitted = as_caller(&self.who, &self.cluster, |caller| {
+        let is_admitted = as_caller(&self.principal, &self.cluster, |caller| {
             policy.decide_typical(&caller.forwarded(&worker), path).allowed
         });
-        self.who.is_admin() && is_admitted
+        self.principal.is_admin() && is_admitted
     }
 }
 
-/// Which clients no longer count as `workload`, as the end of a sentence.
+/// Which clients no longer belong to `workload`, as the end of a sentence; `None` if all still do.
 fn narrowing(workload: &str, before: &Policy, after: &Policy) -> Option<String> {
     let old = before.workloads.get(workload)?;
     let new = after.workloads.get(workload)?;

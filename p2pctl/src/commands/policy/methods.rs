@@ -16,22 +16,22 @@ pub(crate) fn all() -> MethodGlob {
     "*".parse().expect("a valid glob")
 }
 
-/// The name of their service; `None` for a pattern.
+/// The name of the service of `glob`; `None` for a pattern.
 pub(super) fn service(glob: &MethodGlob) -> Option<String> {
     glob.to_string().split_once('/').map(|(service, _)| service.to_owned())
 }
 
 /// `glob` with the protocol that its service has among `services`.
-pub(super) fn among(services: &[ServiceInfo], glob: &MethodGlob) -> Methods {
+pub(super) fn with_protocol(services: &[ServiceInfo], glob: &MethodGlob) -> Methods {
     Methods {
         glob: glob.clone(),
         protocol: service(glob).and_then(|name| listeners::protocol_of(services, &name)),
     }
 }
 
-/// The protocol of the service, if a cluster can be reached that has it.
+/// The protocol of the service; `None` unless a cluster can be reached that has the service.
 pub(super) async fn registered_protocol(glob: &MethodGlob, session: &Session<'_>) -> Option<Protocol> {
-    among(&registered(session).await?, glob).protocol
+    with_protocol(&registered(session).await?, glob).protocol
 }
 
 /// The services, if a cluster can be reached.

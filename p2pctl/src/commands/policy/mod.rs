@@ -13,7 +13,7 @@ mod listen;
 mod lockouts;
 pub(super) mod methods;
 mod providers;
-mod slips;
+mod typos;
 pub(super) mod unlisten;
 mod unopened;
 mod who;
@@ -36,7 +36,7 @@ pub(crate) enum PolicyCommand {
 }
 
 impl PolicyCommand {
-    /// Whether it can do without a cluster.
+    /// Whether the command works without a cluster.
     pub(crate) fn works_offline(&self) -> bool {
         match self {
             Self::Check(_) => true,

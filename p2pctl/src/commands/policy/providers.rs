@@ -1,6 +1,6 @@
 //! The entry of `providers` that `p2pctl policy allow` writes.
 
-use super::edit::refused;
+use super::edit::refused_edit;
 use crate::{
     error::Failure,
     output::{Output, quoted},
@@ -25,14 +25,15 @@ pub(super) fn name_of(methods: &MethodGlob) -> String {
     super::methods::service(methods).unwrap_or_else(|| methods.to_string())
 }
 
-/// Writes an entry for each service that `draft` newly names without one, with the members that announce the service.
+/// Adds an entry of `providers` for each service that `draft` newly names and that has no entry. The entry lists the members that
+/// announce the service.
 pub(super) async fn add_announcers(
     draft: &mut Draft,
     is_file: bool,
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let required = draft.required_providers().map_err(refused)?;
+    let required = draft.required_providers().map_err(refused_edit)?;
     let Some(first) = required.first() else { return Ok(()) };
     // A file may be meant for another cluster than the one that p2pctl reaches.
     if is_file {
@@ -40,7 +41,7 @@ pub(super) async fn add_announcers(
             .hint(PASS_PROVIDERS));
     }
     // A token that may only change the policy cannot list the members, so the coordinator names them.
-    let document = draft.finish().map_err(refused)?;
+    let document = draft.finish().map_err(refused_edit)?;
     let check = async |connection: &Connection| connection.check_policy(&document).await;
     let mut uncovered = session.at_any_coordinator(output, check).await?.uncovered;
     for delay in GOSSIP_DELAYS {
@@ -52,23 +53,23 @@ pub(super) async fn add_announcers(
     }
     for service in uncovered {
         if required.iter().any(|name| name.as_str() == service.name) {
-            draft.provide(&service.name, &lasting_nodes(&service)?).map_err(refused)?;
+            draft.provide(&service.name, &lasting_nodes(&service)?).map_err(refused_edit)?;
         }
     }
     Ok(())
 }
 
-/// The members that announce `service`, if a list of their names will stay right.
+/// The members that announce `service`. Fails if no member does, or if a list of their names would soon be out of date.
 fn lasting_nodes(service: &UncoveredService) -> Result<Vec<NameGlob>, Failure> {
     let name = &service.name;
     if service.nodes.is_empty() {
-        let why = format!("no member announces {name}, so it is unknown which nodes may provide it");
-        return Err(Failure::usage(why).hint(&format!("{PASS_PROVIDERS}; or register the service first")));
+        let reason = format!("no member announces {name}, so it is unknown which nodes may provide it");
+        return Err(Failure::usage(reason).hint(&format!("{PASS_PROVIDERS}; or register the service first")));
     }
     if let Some(node) = service.ephemeral_nodes.first() {
-        let why =
+        let reason =
             format!("{node} announces {name}, but is ephemeral, so its successor will have another name");
-        return Err(Failure::usage(why).hint(PASS_PROVIDERS));
+        return Err(Failure::usage(reason).hint(PASS_PROVIDERS));
     }
     let mut nodes = Vec::new();
     for node in &service.nodes {
@@ -84,9 +85,9 @@ pub(super) fn summary(draft: &Draft, methods: &MethodGlob) -> Option<String> {
     if nodes.iter().any(|glob| glob.to_string() == "*") {
         return None;
     }
-    let who = if nodes.is_empty() { "No node".to_owned() } else { format!("Only {}", listed(nodes)) };
+    let subject = if nodes.is_empty() { "No node".to_owned() } else { format!("Only {}", listed(nodes)) };
     Some(format!(
-        "{who} may provide {name} (to add a node: p2pctl policy allow {} --providers NODE).",
+        "{subject} may provide {name} (to add a node: p2pctl policy allow {} --providers NODE).",
         quoted(&name)
     ))
 }

@@ -3,13 +3,13 @@
 use crate::output::{Output, printable};
 use p2p_proto::v1::PolicyInfo;
 
-/// Prints a warning for each such node in the response to a change, and what to do about them.
+/// Prints a warning for each node that `after` lists as unopened, and what to do about those nodes.
 pub(super) fn warn(after: &PolicyInfo, output: &Output) {
     if after.unopened.is_empty() {
         return;
     }
-    for (node, why) in &after.unopened {
-        output.note(&printable(&format!("warning: {node}: {why}")));
+    for (node, reason) in &after.unopened {
+        output.note(&printable(&format!("warning: {node}: {reason}")));
     }
     let unnamed = (after.unopened_count as usize).saturating_sub(after.unopened.len());
     if unnamed > 0 {

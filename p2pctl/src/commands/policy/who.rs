@@ -40,13 +40,13 @@ pub(crate) struct WhoArgs {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct AccessRow {
     methods: String,
-    /// Those among them that a narrower rule closes to this caller.
+    /// The methods among `methods` that a narrower rule closes to this caller.
     except: Vec<String>,
     caller: String,
     from: String,
-    /// Whether a listener for the service admits it.
+    /// Whether a listener for the service admits the caller.
     listener: bool,
     rule: String,
 }
@@ -70,7 +70,7 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
     if let Some(name) = &args.workload {
         check_declared(draft.policy(), name.as_str())?;
     }
-    let named = methods::among(&services, &args.service.clone().unwrap_or_else(methods::all));
+    let named = methods::with_protocol(&services, &args.service.clone().unwrap_or_else(methods::all));
     let mut rows = Vec::new();
     for part in parts(&draft, &named, &services) {
         rows.extend(rows_of(&draft, &part, args.workload.as_ref()));
@@ -95,7 +95,7 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
 }
 
 /// A row for each caller that is admitted to `part`, or only for the `workload`.
-fn rows_of(draft: &Draft, part: &Methods, workload: Option<&NodeId>) -> Vec<Row> {
+fn rows_of(draft: &Draft, part: &Methods, workload: Option<&NodeId>) -> Vec<AccessRow> {
     let admissions = match workload {
         Some(name) => Vec::from_iter(draft.admission(part, &workload_entry(name))),
         None => draft.admissions(part),
@@ -104,11 +104,13 @@ fn rows_of(draft: &Draft, part: &Methods, workload: Option<&NodeId>) -> Vec<Row>
     let mut rows = Vec::new();
     for admission in admissions {
         let is_closed = |part: &&Methods| match draft.admission(part, &admission.caller) {
-            Some(there) => there.is_coordinators_only && !admission.is_coordinators_only,
+            Some(narrower_admission) => {
+                narrower_admission.is_coordinators_only && !admission.is_coordinators_only
+            }
             None => true,
         };
         let closed = narrower.iter().filter(is_closed);
-        rows.push(Row {
+        rows.push(AccessRow {
             methods: part.glob.to_string(),
             except: closed.map(|part| part.glob.to_string()).collect(),
             caller: caller_name(&admission),
@@ -134,7 +136,7 @@ pub(super) fn caller_name(admission: &Admission<'_>) -> String {
     }
 }
 
-fn table(rows: &[Row]) -> Table {
+fn table(rows: &[AccessRow]) -> Table {
     let mut table = Table::new(&["METHODS", "CALLER", "FROM", "RULE"]);
     for row in rows {
         let mut rule = row.rule.clone();
@@ -158,7 +160,7 @@ fn parts(draft: &Draft, named: &Methods, services: &[ServiceInfo]) -> Vec<Method
         .filter_map(|service| methods::parse(&service.name).ok())
         .filter(|glob| named.glob.covers(glob));
     let globs = draft.parts_of(named).into_iter().map(|part| part.glob).chain(registered);
-    let mut parts: Vec<_> = globs.map(|glob| methods::among(services, &glob)).collect();
+    let mut parts: Vec<_> = globs.map(|glob| methods::with_protocol(services, &glob)).collect();
     // `~` sorts after the characters of names, so a pattern follows what it covers.
     parts.sort_by_cached_key(|part| part.glob.to_string().replace('*', "~"));
     parts.dedup();
@@ -198,7 +200,7 @@ fn origin_of_workload(workload: &Workload, admission: &Admission<'_>) -> String 
     origins.join("; ")
 }
 
-/// A certificate counts at the provider, and through the nodes that are trusted to forward it.
+/// A certificate is accepted at the provider, and through the nodes that are trusted to forward it.
 fn origin_of_certificate(admission: &Admission<'_>) -> String {
     let mut nodes = vec!["the provider".to_owned()];
     if !admission.caller.is_admin() {
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_counts_only_through_nodes_that_may_forward_it() {
+    fn a_certificate_is_accepted_only_through_nodes_that_may_forward_it() {
         let rule = |fields: &str| format!("access: [{{methods: [a.B/*], {fields}}}]");
         for (caller, text, expected) in [
             (Allow::Admin, rule("allow: [admin]"), "the provider, coordinators"),
