@@ -42,20 +42,20 @@ pub(crate) fn run(args: &IdleArgs) -> anyhow::Result<()> {
         drop(connected().await?);
         tokio::time::sleep(SETTLE).await;
         let before = resident_bytes(args.pid)?;
-        let mut kept = Vec::with_capacity(args.connections);
+        let mut connections = Vec::with_capacity(args.connections);
         for _ in 0..args.connections {
-            kept.push(connected().await?);
+            connections.push(connected().await?);
         }
         tokio::time::sleep(SETTLE).await;
         let grown = resident_bytes(args.pid)?.saturating_sub(before);
-        for caller in &mut kept {
+        for caller in &mut connections {
             // Check that all of them are still open.
             caller.sender.ready().await?;
         }
         Ok(serde_json::json!({
-            "connections": kept.len(),
+            "connections": connections.len(),
             "grown_bytes": grown,
-            "bytes_each": grown as f64 / kept.len() as f64,
+            "bytes_each": grown as f64 / connections.len() as f64,
         }))
     })
 }

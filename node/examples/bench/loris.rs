@@ -15,9 +15,9 @@ use tokio::{
     net::{TcpSocket, TcpStream},
 };
 
-/// Pause between the bytes that a client sends.
+/// Delay between the bytes that a client sends.
 const DELAY: Duration = Duration::from_secs(1);
-/// Pause before a client that was cut off reconnects.
+/// Delay before a client that was cut off reconnects.
 const BACK: Duration = Duration::from_millis(500);
 /// The beginning of a Health/Check call whose message is never sent: preface, SETTINGS, HEADERS (POST, https, path, authority,
 /// content-type).
@@ -95,8 +95,8 @@ pub(crate) fn run(args: &LorisArgs) -> anyhow::Result<()> {
             clients.spawn_local(async move {
                 while Instant::now() < end {
                     let tls = if kind < 3 { http1.clone() } else { http2.clone() };
-                    let held = hold(address, source, kind, tls, &tally);
-                    if tokio::time::timeout_at(end.into(), held).await.is_ok() {
+                    let connection = hold(address, source, kind, tls, &tally);
+                    if tokio::time::timeout_at(end.into(), connection).await.is_ok() {
                         tally.cut.set(tally.cut.get() + 1);
                         tokio::time::sleep(BACK).await;
                     }

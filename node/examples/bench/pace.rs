@@ -1,5 +1,5 @@
 //! Open-loop load: calls start at a fixed rate, however long others take, and latencies are measured from the time at which a
-//! call was due. So a pause of the server shows in all calls that it delayed. Failures are counted, and are not fatal.
+//! call was due. So a stall of the server is visible in all calls that it delayed. Failures are counted, and are not fatal.
 
 use crate::{TlsFiles, grpc, on_one_thread, through::Through};
 use anyhow::ensure;
@@ -96,9 +96,9 @@ async fn drive(args: &PaceArgs) -> anyhow::Result<serde_json::Value> {
             }
             match result {
                 Ok(()) => rows[row].nanos.push(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX)),
-                Err(why) => {
+                Err(reason) => {
                     rows[row].failed += 1;
-                    tally.first_failure.borrow_mut().get_or_insert(why);
+                    tally.first_failure.borrow_mut().get_or_insert(reason);
                 }
             }
         });

@@ -75,9 +75,9 @@ pub(crate) fn run(args: &TelemetryArgs) -> anyhow::Result<()> {
     let without_members = metrics.encode(Format::Prometheus)?.len();
     registry.update(Arc::new((0..args.members).map(member).collect::<Result<_, _>>()?));
     for method in registry.table().methods.values() {
-        let begun = method.metrics.begin(Part::Entry, Instant::now());
+        let started_call = method.metrics.begin(Part::Entry, Instant::now());
         method.metrics.finish(
-            &begun,
+            &started_call,
             Code::Ok,
             p2p_types::outcome::CallOutcome::Success,
             Duration::from_micros(120),
@@ -90,11 +90,11 @@ pub(crate) fn run(args: &TelemetryArgs) -> anyhow::Result<()> {
         metrics.encode(Format::Prometheus)?;
         scrape = scrape.min(started.elapsed());
     }
-    let found = serde_json::json!({
+    let result = serde_json::json!({
         "members": args.members,
         "scrape_ms": scrape.as_secs_f64() * 1e3,
         "members_bytes": text.len() - without_members,
     });
-    writeln!(std::io::stdout(), "{found}")?;
+    writeln!(std::io::stdout(), "{result}")?;
     Ok(())
 }

@@ -44,22 +44,22 @@ fn names(results: &[BroadcastResponse]) -> Vec<&str> {
 }
 
 fn json(results: &[BroadcastResponse], node: &str) -> serde_json::Value {
-    let found = results.iter().find(|result| result.node == node).expect("a result");
-    let Some(NodeResult::Json(json)) = &found.result else { panic!("{found:?}") };
+    let of_node = results.iter().find(|result| result.node == node).expect("a result");
+    let Some(NodeResult::Json(json)) = &of_node.result else { panic!("{of_node:?}") };
     serde_json::from_str(json).expect("JSON")
 }
 
 const INFO: &str = "p2p.v1.SystemService/GetInfo";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_that_is_meant_answers_for_itself() {
+async fn every_selected_node_responds_for_itself() {
     let cluster = Cluster::start_with(|config| {
         let disk = if config.name == "c1" { "hdd" } else { "ssd" };
         let spare = config.name == "w1";
         config.set("labels", &format!("{{disk: {disk}, spare: '{spare}'}}"))
     })
     .await;
-    // Through a worker: each node answers for itself, whichever node is asked.
+    // Through a worker: each node responds for itself, whichever node is the entry.
     let admin = cluster.admin(&cluster.w1).await;
     let all = broadcast(&admin, request(INFO, "{}"), None).await.expect("broadcast");
     assert_eq!(names(&all), ["c1", "g1", "w1"]);
@@ -77,8 +77,8 @@ async fn every_node_that_is_meant_answers_for_itself() {
         (of("", &[("disk", "ssd")]), vec!["g1", "w1"]),
         (of("worker", &[("disk", "ssd"), ("spare", "true")]), vec!["w1"]),
     ] {
-        let found = broadcast(&admin, filter.clone(), None).await.expect("broadcast");
-        assert_eq!(names(&found), expected, "{filter:?}");
+        let responses = broadcast(&admin, filter.clone(), None).await.expect("broadcast");
+        assert_eq!(names(&responses), expected, "{filter:?}");
     }
     let status = broadcast(&admin, of("coordinator", &[("disk", "ssd")]), None).await.expect_err("nobody");
     assert_eq!(status.code(), Code::NotFound);
@@ -112,7 +112,7 @@ async fn every_node_that_is_meant_answers_for_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_broadcast_is_refused_before_any_node_is_called() {
+async fn an_invalid_broadcast_is_refused_before_any_node_is_called() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     for (message, code, text) in [
@@ -136,8 +136,8 @@ async fn what_cannot_be_broadcast_is_refused_before_any_node_is_called() {
     let anonymous = cluster.certificates.anonymous(&cluster.c1).await;
     let status = broadcast(&anonymous, request(INFO, "{}"), None).await.expect_err("refused");
     assert_eq!(status.code(), Code::Unauthenticated);
-    let acts = request("p2p.v1.AuthService/ListRevocations", "{}");
-    let results = broadcast(&admin, acts, None).await.expect("broadcast");
+    let list_revocations = request("p2p.v1.AuthService/ListRevocations", "{}");
+    let results = broadcast(&admin, list_revocations, None).await.expect("broadcast");
     let refused: BTreeMap<&str, bool> = results
         .iter()
         .map(|result| {
@@ -151,7 +151,7 @@ async fn what_cannot_be_broadcast_is_refused_before_any_node_is_called() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_node_has_another_one_say_for_whom_it_calls() {
+async fn a_node_cannot_broadcast_in_the_name_of_another_caller() {
     let cluster = Cluster::start().await;
     let worker = cluster.certificates.client(&cluster.c1, "w1").await;
     let hello = || Request::new(request("demo.v1.Greeter/SayHello", r#"{"name": "you"}"#));
@@ -180,7 +180,7 @@ async fn a_node_that_hangs_is_named_and_hides_nobody() {
     assert_eq!(error.code, i32::from(Code::DeadlineExceeded));
     assert!(last.elapsed_ms >= 2_000, "{last:?}");
 
-    // A suspect is asked, too: it may be alive, and if it is not, the caller should know that it was not reached.
+    // A suspect is called, too: it may be alive, and if it is not, the caller should know that it was not reached.
     admin.awaits_state("w1", MemberState::Suspect).await;
     let results =
         broadcast(&admin, request(INFO, "{}"), Some(Duration::from_secs(1))).await.expect("broadcast");

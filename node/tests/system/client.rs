@@ -152,9 +152,9 @@ async fn an_entry_that_stops_costs_no_call() {
     stop.store(true, Ordering::Relaxed);
     let mut calls = 0;
     for caller in callers {
-        let (made, entries) = caller.await.expect("no call failed");
+        let (completed, entries) = caller.await.expect("no call failed");
         assert_eq!(entries, ["w1", "c1"]);
-        calls += made;
+        calls += completed;
     }
     println!("client: {calls} calls while the entry stopped, none failed");
 }
@@ -228,7 +228,7 @@ async fn an_entry_behind_a_slow_link_is_not_given_up_for_the_next() {
     let node = cluster.w1.address;
     tokio::spawn(async move {
         let (mut near, _) = first.accept().await.expect("a connection");
-        // The first bytes take until the client tries the second entry, which never answers.
+        // The first bytes take until the client tries the second entry, which never responds.
         let _silent = second.accept().await.expect("a connection");
         let mut far = TcpStream::connect(node).await.expect("it listens");
         // Errors are up to the two ends.
@@ -240,14 +240,14 @@ async fn an_entry_behind_a_slow_link_is_not_given_up_for_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_reached_is_named() {
+async fn an_unreachable_address_is_named_in_the_error() {
     let cluster = Cluster::start().await;
     let free = p2p_testkit::reserve_address().to_string();
     let mut nobody = as_admin(&cluster, &[&cluster.w1]);
     nobody.endpoint = free.parse().expect("an address");
     let error = Channel::connect(&nobody).await.expect_err("nobody listens");
     assert_eq!(error.to_string(), format!("cannot reach {free}: connection refused"));
-    // The status that a generated client returns says the same.
+    // The status that a generated client returns has the same message.
     let channel = Channel::new(Arc::new(nobody.clone())).expect("lazy");
     let status = entry_of(&mut SystemServiceClient::new(channel)).await.expect_err("nobody listens");
     assert_eq!((status.code(), status.message()), (Code::Unavailable, error.to_string().as_str()));

@@ -81,12 +81,12 @@ fn framed(states: Vec<OwnerState>, threshold: Option<usize>) -> GossipFrame {
 }
 
 /// How much smaller compression makes a frame of `states`, in percent and as a sentence.
-fn saving(what: &str, states: &[OwnerState]) -> (f64, String) {
+fn saving(description: &str, states: &[OwnerState]) -> (f64, String) {
     let (plain, compressed) = (framed(states.to_vec(), None), framed(states.to_vec(), Some(THRESHOLD)));
     let (before, after) = (plain.encoded_len(), compressed.encoded_len());
     let saved = 100.0 * (1.0 - after as f64 / before as f64);
     assert_eq!(wire::open(compressed), wire::open(plain));
-    (saved, format!("{what}: {before} bytes, compressed {after}: {saved:.1} % less"))
+    (saved, format!("{description}: {before} bytes, compressed {after}: {saved:.1} % less"))
 }
 
 #[test]
@@ -136,8 +136,8 @@ async fn compression_is_a_choice_of_the_sender() {
     at_w1.awaits_sample(&frames("received", "lz4"), 1.0).await;
     at_c1.awaits_sample(&frames("received", "plain"), 1.0).await;
     let (c1, w1) = (at_c1.metrics().await, at_w1.metrics().await);
-    let bytes = |metrics: &str, what: &str, direction: &str| {
-        sample(metrics, &format!("p2p_gossip_{what}_total{{direction=\"{direction}\"}}")).expect("counted")
+    let bytes = |metrics: &str, metric: &str, direction: &str| {
+        sample(metrics, &format!("p2p_gossip_{metric}_total{{direction=\"{direction}\"}}")).expect("counted")
     };
     assert_eq!(sample(&w1, &frames("sent", "lz4")), Some(0.0));
     assert!(bytes(&c1, "bytes", "sent") < bytes(&c1, "uncompressed_bytes", "sent"), "{c1}");

@@ -135,12 +135,12 @@ async fn who_has_lost_its_id_to_another_host_gets_it_back_at_no_coordinator() {
         for admin in [&first, &second] {
             eventually("w1 to be that host", async || {
                 let members = admin.members().await.map_err(|status| status.to_string())?;
-                let found = members.iter().find(|member| member.node_id == "w1");
-                let is_there = found.is_some_and(|member| {
+                let worker = members.iter().find(|member| member.node_id == "w1");
+                let is_there = worker.is_some_and(|member| {
                     member.state() == MemberState::Alive
                         && member.addresses.contains(&host.address.to_string())
                 });
-                if is_there { Ok(()) } else { Err(format!("{found:?}")) }
+                if is_there { Ok(()) } else { Err(format!("{worker:?}")) }
             })
             .await;
         }
@@ -165,7 +165,7 @@ async fn who_has_lost_its_id_to_another_host_gets_it_back_at_no_coordinator() {
     renew(&holder).await.expect("it has the id");
 
     // Nor does the former host get it back by restarting, although a later start takes precedence.
-    // It runs even if it knows that it has lost the id: it may or may not have heard so before it was cut off.
+    // It runs even if it knows that it has lost the id: it may or may not have learned that before it was cut off.
     former.signal(rustix::process::Signal::KILL);
     let revocations = |host: &TestNode| host.state_directory().join("jwt_blacklist.json.journal");
     let journals = [&c1, &c2].map(|host| fs::read(revocations(host)).expect("a journal"));
@@ -214,7 +214,7 @@ async fn a_token_of_the_wrong_role_ends_the_start_with_one_sentence() {
     let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let admin = certificates.client(&c1, "admin").await;
     let file = certificates.path("token");
-    for (name, request, says) in [
+    for (name, request, expected) in [
         (
             "c2",
             named("c2", "worker"),
@@ -229,7 +229,7 @@ async fn a_token_of_the_wrong_role_ends_the_start_with_one_sentence() {
         fs::write(&file, admin.join_token(request).await.expect("a token")).expect("written");
         let outcome = TestNode::run(&NodeConfig::joining(name, &file)).await;
         assert_eq!(outcome.code, Some(1));
-        assert!(outcome.log.contains(says), "{}", outcome.log);
+        assert!(outcome.log.contains(expected), "{}", outcome.log);
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 const ROUNDS: usize = 8;
 const CALLERS: usize = 16;
 
-/// Revokes tokens until the node is gone, and records each one that was acknowledged.
+/// Revokes tokens until the node is gone, and records each acknowledged revocation.
 async fn revoke(client: Client, caller: String, acknowledged: Arc<Mutex<BTreeSet<String>>>) {
     for number in 0.. {
         let jti = format!("{caller}-{number}");
@@ -46,10 +46,10 @@ async fn no_acknowledged_revocation_is_lost_and_no_file_is_damaged_by_kill_9() {
     let mut epoch = 0;
     for round in 0..ROUNDS {
         let admin = certificates.client(&node, "admin").await;
-        let kept = revoked(&admin).await;
+        let stored = revoked(&admin).await;
         let lost: Vec<String> =
-            acknowledged.lock().expect("not poisoned").difference(&kept).cloned().collect();
-        assert!(lost.is_empty(), "round {round}: lost {lost:?} of {}", kept.len());
+            acknowledged.lock().expect("not poisoned").difference(&stored).cloned().collect();
+        assert!(lost.is_empty(), "round {round}: lost {lost:?} of {}", stored.len());
         let metrics = admin.metrics().await;
         assert_eq!(sample(&metrics, "p2p_revocations_incomplete"), Some(0.0));
         let own = &admin.members().await.expect("listed")[0];

@@ -15,7 +15,7 @@ fn damage(node: &TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_lost_revocations_accepts_no_token_until_another_has_told_them_again() {
+async fn a_node_that_has_lost_revocations_accepts_no_token_until_a_peer_resends_them() {
     let mut cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let issue = async || admin.issue("ci", &["demo.v1.Greeter/*"]).await.expect("issued");
@@ -55,7 +55,7 @@ async fn a_node_that_has_lost_revocations_accepts_no_token_until_another_has_tol
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_nobody_else_can_tell_the_operator_accepts_the_loss() {
+async fn without_a_peer_to_resend_revocations_the_operator_accepts_the_loss() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let mut node = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let token = certificates.client(&node, "admin").await.issue("ci", &["*"]).await.expect("issued");

@@ -98,24 +98,24 @@ async fn killed(mut node: TestNode) -> TestNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_refuses_what_cannot_be_kept_and_nothing_else() {
+async fn a_full_disk_refuses_only_changes_that_cannot_be_stored() {
     let Some(disk) = Tmpfs::new() else { return };
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (mut node, admin) = coordinator_on(&disk, &certificates).await;
-    let mut kept = BTreeSet::new();
+    let mut acknowledged = BTreeSet::new();
     let filler = disk.fill();
     let refused = 'refused: {
         for number in 0..1000 {
             let jti = format!("token-{number}");
             match admin.revoke(What::Jti(jti.clone())).await {
-                Ok(_) => drop(kept.insert(jti)),
+                Ok(_) => drop(acknowledged.insert(jti)),
                 Err(status) => break 'refused (jti, status),
             }
         }
-        panic!("a full disk keeps {} revocations", kept.len());
+        panic!("a full disk keeps {} revocations", acknowledged.len());
     };
-    let told = refused.1.message();
-    assert!(told.contains("in force on this node, but it would not survive a restart"), "{told}");
+    let message = refused.1.message();
+    assert!(message.contains("in force on this node, but it would not survive a restart"), "{message}");
     // Everything else keeps working.
     admin.members().await.expect("it serves");
     node.logs("revocations could not be kept on disk").await;
@@ -124,14 +124,14 @@ async fn a_full_disk_refuses_what_cannot_be_kept_and_nothing_else() {
     fs::remove_file(filler).expect("removed");
     saved(disk.at.path()).await;
     admin.revoke(What::Jti("afterwards".to_owned())).await.expect("kept");
-    kept.extend([refused.0, "afterwards".to_owned()]);
+    acknowledged.extend([refused.0, "afterwards".to_owned()]);
     let node = killed(node).await;
-    let found = revoked(&certificates.client(&node, "admin").await).await;
-    assert_eq!(kept.difference(&found).count(), 0, "{kept:?}, found {found:?}");
+    let stored = revoked(&certificates.client(&node, "admin").await).await;
+    assert_eq!(acknowledged.difference(&stored).count(), 0, "{acknowledged:?}, found {stored:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_has_become_read_only_is_said_and_no_reason_to_stop() {
+async fn a_disk_that_has_become_read_only_is_reported_and_does_not_stop_the_node() {
     let Some(disk) = Tmpfs::new() else { return };
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (mut node, admin) = coordinator_on(&disk, &certificates).await;
@@ -143,7 +143,7 @@ async fn a_disk_that_has_become_read_only_is_said_and_no_reason_to_stop() {
     node.logs("Read-only file system").await;
     admin.members().await.expect("it serves");
 
-    // No node starts there, and the log says why.
+    // No node starts there, and the log gives the reason.
     node.signal(Signal::KILL);
     node.ends().await;
     let refused = TestNode::run(&node.config).await;
@@ -152,8 +152,8 @@ async fn a_disk_that_has_become_read_only_is_said_and_no_reason_to_stop() {
     assert!(refused.log.contains("set state_directory"), "{}", refused.log);
     disk.unmount();
     let node = node.start_again(Binary::Node).await;
-    let found = revoked(&certificates.client(&node, "admin").await).await;
-    assert!(found.contains("one"), "{found:?}");
+    let stored = revoked(&certificates.client(&node, "admin").await).await;
+    assert!(stored.contains("one"), "{stored:?}");
 }
 
 type Harm = (&'static str, fn(&Path));
@@ -179,7 +179,7 @@ const DAMAGE: [Harm; 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_has_become_of_a_state_file_the_node_starts_and_says_what_is_lost() {
+async fn a_node_starts_with_any_damaged_state_file_and_reports_the_loss() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let mut node = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let admin = certificates.client(&node, "admin").await;

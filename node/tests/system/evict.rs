@@ -18,13 +18,13 @@ async fn readmit(client: &Client, node: &str) -> Result<(), tonic::Status> {
     ClusterServiceClient::new(client.channel.clone()).readmit(request).await.map(|_| ())
 }
 
-/// Waits until `client`'s node shows `node` as evicted, or as not evicted.
+/// Waits until `client`'s node lists `node` as evicted, or as not evicted.
 async fn awaits_evicted(client: &Client, node: &str, evicted: bool) -> Duration {
     eventually("the eviction", async || {
         let members = client.members().await.map_err(|status| status.to_string())?;
         match members.iter().find(|member| member.node_id == node) {
-            Some(found) if found.evicted == evicted => Ok(()),
-            found => Err(format!("{found:?}")),
+            Some(listed) if listed.evicted == evicted => Ok(()),
+            listed => Err(format!("{listed:?}")),
         }
     })
     .await
@@ -67,7 +67,7 @@ async fn an_evicted_node_is_cut_off_at_once_and_stays_out_until_readmitted() {
         })
         .await;
     }
-    // Every node refuses its certificate, and says why.
+    // Every node refuses its certificate, and gives the reason.
     let banned = cluster.certificates.client(&cluster.g1, "admin").await;
     assert!(banned.members().await.is_ok(), "its own port still answers an admin");
     cluster.w1.logs("was evicted from the cluster").await;
@@ -116,7 +116,7 @@ async fn an_eviction_survives_the_end_of_every_node_right_after_it_was_acknowled
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_evict_is_told_so_and_nothing_changes() {
+async fn an_unauthorized_eviction_is_refused_and_changes_nothing() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let worker = cluster.certificates.client(&cluster.c1, "w1").await;

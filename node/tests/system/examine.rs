@@ -21,7 +21,7 @@ fn modest(config: NodeConfig) -> NodeConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_does_not_answer_is_told_of_until_it_does() {
+async fn an_unresponsive_member_is_reported_until_it_responds() {
     let cluster = Cluster::start_with(modest).await;
     let admin = cluster.admin(&cluster.w1).await;
     let sound = examine(&admin).await.expect("an admin may");
@@ -71,7 +71,7 @@ async fn a_node_finds_files_that_others_may_read_and_a_file_that_it_does_not_go_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_opened_at_start_is_reported_and_retried_and_blocks_no_reload() {
+async fn a_failure_to_open_at_start_is_reported_and_retried_and_blocks_no_reload() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let address = p2p_testkit::reserve_address();
     let other = p2p_testkit::reserve_address();
@@ -89,9 +89,9 @@ async fn what_cannot_be_opened_at_start_is_reported_and_retried_and_blocks_no_re
             .map(|finding| finding.what)
             .collect::<Vec<_>>()
     };
-    let found = unavailable().await;
-    let keys: Vec<_> = found.iter().filter_map(|what| what.split(':').next()).collect();
-    assert_eq!(keys, ["services", "access_log", "listeners"], "{found:?}");
+    let problems = unavailable().await;
+    let keys: Vec<_> = problems.iter().filter_map(|problem| problem.split(':').next()).collect();
+    assert_eq!(keys, ["services", "access_log", "listeners"], "{problems:?}");
     node.logs(&format!("cannot listen on {address}")).await;
     std::net::TcpStream::connect(other).expect("the other listener is open");
     node.reloads(|config| config.set("zone", "west"), "reload: done").await;

@@ -1,4 +1,4 @@
-//! Neither a lack of file descriptors nor a seed that never answers stops a node.
+//! Neither a lack of file descriptors nor a seed that never responds stops a node.
 
 use crate::support::{Binary, Certificates, TestNode};
 use p2p_proto::v1::{MemberState, revoke_token_request::What};
@@ -32,13 +32,13 @@ async fn a_node_without_file_descriptors_serves_who_is_there_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seed_that_accepts_and_never_answers_holds_up_neither_the_join_nor_the_end() {
+async fn a_seed_that_accepts_and_never_responds_delays_neither_join_nor_shutdown() {
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let address = silent.local_addr().expect("an address").to_string();
     let accepting = tokio::spawn(async move {
-        let mut held = Vec::new();
+        let mut connections = Vec::new();
         while let Ok((stream, _)) = silent.accept().await {
-            held.push(stream);
+            connections.push(stream);
         }
     });
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);

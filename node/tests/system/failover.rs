@@ -43,20 +43,20 @@ async fn start(zones: [&str; 3]) -> (Certificates, TestNode, Vec<TestNode>) {
 /// Continuous calls from several workers.
 struct Load {
     stop: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     workers: Vec<JoinHandle<Vec<Status>>>,
 }
 
 impl Load {
     fn start(client: &Client, workers: usize) -> Self {
-        let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let worker = |_| {
-            let (client, stop, answered) = (client.clone(), stop.clone(), answered.clone());
+            let (client, stop, completed) = (client.clone(), stop.clone(), completed.clone());
             tokio::spawn(async move {
                 let mut failed = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     match client.hello("load").await {
-                        Ok(_) => drop(answered.fetch_add(1, Ordering::Relaxed)),
+                        Ok(_) => drop(completed.fetch_add(1, Ordering::Relaxed)),
                         Err(status) => failed.push(status),
                     }
                 }
@@ -64,19 +64,19 @@ impl Load {
             })
         };
         let workers = (0..workers).map(worker).collect();
-        Self { stop, answered, workers }
+        Self { stop, completed, workers }
     }
 
-    /// Waits until `more` further calls have been answered. The time limit is for each step, because a busy machine is slow.
-    async fn answers(&self, more: u64) {
+    /// Waits until `more` further calls have completed. The time limit is for each step, because a busy machine is slow.
+    async fn awaits_responses(&self, more: u64) {
         const STEP: u64 = 250;
-        let mut until = self.answered.load(Ordering::Relaxed);
+        let mut until = self.completed.load(Ordering::Relaxed);
         let end = until + more;
         while until < end {
             until = end.min(until + STEP);
             eventually("calls are answered", async || {
-                let answered = self.answered.load(Ordering::Relaxed);
-                if answered >= until { Ok(()) } else { Err(format!("{answered} of {until}")) }
+                let completed = self.completed.load(Ordering::Relaxed);
+                if completed >= until { Ok(()) } else { Err(format!("{completed} of {until}")) }
             })
             .await;
         }
@@ -112,7 +112,7 @@ async fn no_idempotent_call_fails_when_a_provider_is_killed() {
     let (certificates, entry, mut providers) = start(["", "", ""]).await;
     let client = certificates.client(&entry, "admin").await;
     let load = Load::start(&client, 32);
-    load.answers(2_000).await;
+    load.awaits_responses(2_000).await;
     // All providers take part.
     for provider in greeter(&client).await.providers {
         assert_eq!(provider.circuit(), CircuitState::Closed, "{provider:?}");
@@ -120,9 +120,9 @@ async fn no_idempotent_call_fails_when_a_provider_is_killed() {
     }
     providers[1].signal(Signal::KILL);
     providers[1].ends().await;
-    load.answers(2_000).await;
+    load.awaits_responses(2_000).await;
     certificates.observer(&entry).await.awaits_state("g2", MemberState::Down).await;
-    load.answers(500).await;
+    load.awaits_responses(500).await;
     let failed = load.failures().await;
     assert!(failed.is_empty(), "{} calls failed: {:?}", failed.len(), failed.first());
 }
@@ -132,11 +132,11 @@ async fn no_call_fails_when_a_provider_stops_in_order() {
     let (certificates, entry, mut providers) = start(["", "", ""]).await;
     let client = certificates.client(&entry, "admin").await;
     let load = Load::start(&client, 32);
-    load.answers(1_000).await;
+    load.awaits_responses(1_000).await;
     providers[0].signal(Signal::TERM);
     let ended = providers[0].ends().await;
     assert!(ended.success(), "{ended}");
-    load.answers(1_000).await;
+    load.awaits_responses(1_000).await;
     let failed = load.failures().await;
     assert!(failed.is_empty(), "{} calls failed: {:?}", failed.len(), failed.first());
 }
@@ -176,23 +176,23 @@ async fn a_provider_that_hangs_takes_few_calls_and_loses_none_of_the_others() {
     providers[2].signal(Signal::CONT);
 }
 
-/// Makes calls until `more` further ones are waiting at `provider`, which does not answer. Returns all calls that it
+/// Makes calls until `more` further calls are waiting at `provider`, which does not respond. Returns all calls that it
 /// made.
-async fn calls_until_held(
+async fn calls_until_waiting(
     client: &Client,
     provider: &str,
     more: u32,
     call: impl Fn() -> JoinHandle<Result<(), Status>>,
 ) -> Vec<JoinHandle<Result<(), Status>>> {
-    let held = async || {
-        let found = greeter(client).await.providers.into_iter().find(|found| found.node_id == provider);
-        found.map_or(0, |found| found.in_flight)
+    let waiting = async || {
+        let listed = greeter(client).await.providers.into_iter().find(|listed| listed.node_id == provider);
+        listed.map_or(0, |listed| listed.in_flight)
     };
-    let (mut calls, before) = (Vec::new(), held().await);
+    let (mut calls, before) = (Vec::new(), waiting().await);
     eventually("calls to be held", async || {
         calls.extend((0..50).map(|_| call()));
-        let held = held().await;
-        if held >= before + more { Ok(()) } else { Err(format!("{held}, {before} before")) }
+        let waiting = waiting().await;
+        if waiting >= before + more { Ok(()) } else { Err(format!("{waiting}, {before} before")) }
     })
     .await;
     calls
@@ -207,11 +207,11 @@ async fn errors(calls: Vec<JoinHandle<Result<(), Status>>>) -> Vec<Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_may_have_been_processed_is_made_again_only_if_its_method_says_so() {
+async fn a_call_that_may_have_been_processed_is_retried_only_if_its_method_allows_it() {
     let (certificates, entry, mut providers) = start(["", "", ""]).await;
     let client = certificates.client(&entry, "admin").await;
     let load = Load::start(&client, 8);
-    load.answers(200).await;
+    load.awaits_responses(200).await;
     assert!(load.failures().await.is_empty());
     providers[1].signal(Signal::STOP);
     let hello = || {
@@ -225,8 +225,10 @@ async fn a_call_that_may_have_been_processed_is_made_again_only_if_its_method_sa
             client.greeter().repeat(many).await.map(drop)
         })
     };
-    let (once, again) =
-        tokio::join!(calls_until_held(&client, "g2", 1, repeat), calls_until_held(&client, "g2", 1, hello),);
+    let (once, again) = tokio::join!(
+        calls_until_waiting(&client, "g2", 1, repeat),
+        calls_until_waiting(&client, "g2", 1, hello),
+    );
     providers[1].signal(Signal::KILL);
     providers[1].ends().await;
     let (once, again) = (errors(once).await, errors(again).await);

@@ -123,16 +123,16 @@ impl Cluster {
 
     /// Waits until the coordinator sees `node` alive with an epoch above `epoch`, and returns that.
     async fn sees_start_after(&self, node: &str, epoch: u64) -> u64 {
-        let (admin, mut seen) = (self.admin().await, None);
+        let (admin, mut new_epoch) = (self.admin().await, None);
         eventually(&format!("{node} to be alive"), async || {
             let nodes = admin.list_nodes().await.expect("nodes");
             let alive = |state| state == MemberState::Alive;
-            let found = nodes.iter().find(|found| found.node_id == node && alive(found.state()));
-            seen = found.map(|found| found.epoch).filter(|found| *found > epoch);
-            seen.map(drop).ok_or_else(|| format!("{nodes:?}\n{}", self.log()))
+            let listed = nodes.iter().find(|listed| listed.node_id == node && alive(listed.state()));
+            new_epoch = listed.map(|listed| listed.epoch).filter(|current| *current > epoch);
+            new_epoch.map(drop).ok_or_else(|| format!("{nodes:?}\n{}", self.log()))
         })
         .await;
-        seen.expect("seen")
+        new_epoch.expect("seen")
     }
 
     /// Waits until the coordinator considers `token` expired.
@@ -148,15 +148,15 @@ impl Cluster {
     }
 
     /// Waits for an entry in the audit log.
-    async fn audited(&self, act: &str, by: &str, result: &str, note: &str) {
+    async fn audited(&self, action: &str, principal: &str, result: &str, detail: &str) {
         let path = self.directory.path().join("audit.jsonl");
-        eventually(&format!("a line about {act}"), async || {
+        eventually(&format!("a line about {action}"), async || {
             let text = std::fs::read_to_string(&path).expect("the log");
             let mut lines =
                 text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
-            let method = format!("p2p.v1.EnrollmentService/{act}");
+            let method = format!("p2p.v1.EnrollmentService/{action}");
             let fits = |line: serde_json::Value| {
-                [("act", method.as_str()), ("by", by), ("result", result), ("note", note)]
+                [("act", method.as_str()), ("by", principal), ("result", result), ("note", detail)]
                     .iter()
                     .all(|(field, value)| line[field].as_str().unwrap_or_default() == *value)
             };
@@ -322,7 +322,7 @@ async fn a_coordinator_of_another_ca_gets_nothing() {
 }
 
 #[tokio::test]
-async fn a_worker_without_certificate_and_token_is_told_of_both_ways() {
+async fn a_worker_without_certificate_and_token_names_both_ways_to_join() {
     let host = host("w-1");
     let stderr = fails(host.path(), &[]);
     assert!(stderr.contains("p2pctl certs generate --node w-1:worker"), "{stderr}");
@@ -388,22 +388,22 @@ async fn a_worker_that_was_off_for_longer_than_its_certificate_comes_back_withou
     );
 
     // The coordinator's audit log records how the node joined and recovered, but not the token's secret.
-    let made = "certificate of spiffe://shop/worker/w-1";
+    let issued = "certificate of spiffe://shop/worker/w-1";
     let id = token.parse::<JoinToken>().expect("a token").id;
     let (anonymous, node) = ("anonymous", "spiffe://shop/worker/w-1");
-    for (act, by, note) in [
-        ("Enroll", anonymous, format!("{made}, join token {id}")),
-        ("Renew", node, made.to_owned()),
-        ("Recover", anonymous, made.to_owned()),
+    for (action, principal, detail) in [
+        ("Enroll", anonymous, format!("{issued}, join token {id}")),
+        ("Renew", node, issued.to_owned()),
+        ("Recover", anonymous, issued.to_owned()),
     ] {
-        cluster.audited(act, by, "OK", &note).await;
+        cluster.audited(action, principal, "OK", &detail).await;
     }
     let audit = std::fs::read_to_string(cluster.directory.path().join("audit.jsonl")).expect("the log");
     assert!(!audit.contains(&token), "no token is ever in it");
 }
 
 #[tokio::test]
-async fn a_worker_whose_recovery_is_refused_says_why_and_ends() {
+async fn a_worker_whose_recovery_is_refused_logs_the_reason_and_exits() {
     let short = "enrolled_certificate_ttl: 10s\nrecover_window: 0\naudit_log: audit.jsonl\n";
     let cluster = Cluster::start_with("shop", short).await;
     let token = cluster.token_for("w-1").await;

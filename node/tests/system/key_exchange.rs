@@ -68,8 +68,8 @@ async fn a_node_takes_the_key_share_of_stock_clients() {
         &[SECP384R1],
     ];
     for groups in clients {
-        let seen = handshake(&node, client(&certificates, groups)).await;
-        assert_eq!(seen, (HandshakeKind::Full, groups[0].name()));
+        let negotiated = handshake(&node, client(&certificates, groups)).await;
+        assert_eq!(negotiated, (HandshakeKind::Full, groups[0].name()));
     }
 }
 
@@ -90,7 +90,7 @@ async fn a_session_resumes_with_another_group() {
     assert_eq!(handshake(&node, slow).await, (HandshakeKind::Resumed, NamedGroup::secp384r1));
 }
 
-/// Runs `dial` against a server with `groups`, and returns what the server has seen.
+/// Runs `dial` against a server with `groups`, and returns the result of the server's handshake.
 async fn served<F: Future>(
     certificates: &Certificates,
     groups: Groups<'_>,
@@ -114,8 +114,8 @@ async fn served<F: Future>(
         )
     };
     // The server closes the connection after the handshake, so the client fails.
-    let (seen, _failed) = tokio::join!(accept, dial(address));
-    seen
+    let (negotiated, _failed) = tokio::join!(accept, dial(address));
+    negotiated
 }
 
 #[test]

@@ -40,13 +40,13 @@ fn lines(path: &Path) -> Result<Vec<Value>, String> {
 
 /// Waits until the audit log has `count` lines, and returns them.
 async fn audited(path: &Path, count: usize) -> Vec<Value> {
-    let mut found = Vec::new();
+    let mut entries = Vec::new();
     eventually("lines of the audit log", async || {
-        found = lines(path)?;
-        if found.len() >= count { Ok(()) } else { Err(format!("{found:?}")) }
+        entries = lines(path)?;
+        if entries.len() >= count { Ok(()) } else { Err(format!("{entries:?}")) }
     })
     .await;
-    found
+    entries
 }
 
 async fn start(name: &str, role: &str) -> (Certificates, TestNode, PathBuf, PathBuf) {
@@ -61,12 +61,12 @@ async fn start(name: &str, role: &str) -> (Certificates, TestNode, PathBuf, Path
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_user_of_a_coordinator_is_an_admin_and_what_it_does_is_kept() {
+async fn the_user_of_a_coordinator_is_an_admin_and_its_actions_are_audited() {
     let (certificates, mut node, socket, log) = start("c1", "coordinator").await;
     let channel = connect(&socket).await;
     let request = CreateJoinTokenRequest { node_id: "w1".to_owned(), ..CreateJoinTokenRequest::default() };
-    let made = EnrollmentServiceClient::new(channel.clone()).create_join_token(request).await;
-    let token = made.expect("made").into_inner().token;
+    let created = EnrollmentServiceClient::new(channel.clone()).create_join_token(request).await;
+    let token = created.expect("made").into_inner().token;
     let evict = EvictRequest { node_id: "no-such".to_owned(), ..EvictRequest::default() };
     let evicted = ClusterServiceClient::new(channel).evict(evict).await;
     let code = evicted.err().map_or(Code::Ok, |status| status.code());
@@ -85,21 +85,21 @@ async fn the_user_of_a_coordinator_is_an_admin_and_what_it_does_is_kept() {
     let admin = certificates.client(&node, "admin").await;
     let bearer = admin.issue("ci", &["demo.*"]).await.expect("issued");
 
-    let found = audited(&log, 4).await;
+    let entries = audited(&log, 4).await;
     let uid = rustix::process::geteuid().as_raw();
-    let line = |at: usize, field: &str| found[at][field].as_str().unwrap_or_default().to_owned();
+    let line = |at: usize, field: &str| entries[at][field].as_str().unwrap_or_default().to_owned();
     assert_eq!(line(0, "act"), "p2p.v1.EnrollmentService/CreateJoinToken");
     assert_eq!(
         (line(0, "by"), line(0, "evidence"), line(0, "result")),
         (own_admin(), "local".into(), "OK".into())
     );
-    assert_eq!(found[0]["uid"], uid);
-    assert!(line(0, "note").contains("worker"), "{}", found[0]);
+    assert_eq!(entries[0]["uid"], uid);
+    assert!(line(0, "note").contains("worker"), "{}", entries[0]);
     assert_eq!(
         (line(1, "act"), line(1, "note")),
         ("p2p.v1.ClusterService/Evict".into(), "node no-such".into())
     );
-    assert_eq!(line(1, "result") == "OK", code == Code::Ok, "{}", found[1]);
+    assert_eq!(line(1, "result") == "OK", code == Code::Ok, "{}", entries[1]);
     assert_eq!(
         (line(2, "by"), line(2, "evidence"), line(2, "result")),
         ("anonymous".into(), "none".into(), "UNAUTHENTICATED".into())
@@ -108,7 +108,7 @@ async fn the_user_of_a_coordinator_is_an_admin_and_what_it_does_is_kept() {
         (line(3, "act"), line(3, "by"), line(3, "evidence")),
         ("p2p.v1.AuthService/IssueToken".into(), "spiffe://test/admin/admin".into(), "certificate".into())
     );
-    assert!(line(3, "note").contains("subject ci"), "{}", found[3]);
+    assert!(line(3, "note").contains("subject ci"), "{}", entries[3]);
     let text = std::fs::read_to_string(&log).expect("the log");
     assert!(!text.contains(&token) && !text.contains(&bearer), "no token is ever in it");
     node.signal(rustix::process::Signal::TERM);
@@ -117,18 +117,18 @@ async fn the_user_of_a_coordinator_is_an_admin_and_what_it_does_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_is_revoked_is_kept_by_its_id() {
+async fn a_revoked_token_is_audited_by_its_id() {
     let (certificates, node, _socket, log) = start("c1", "coordinator").await;
     let admin = certificates.client(&node, "admin").await;
     let bearer = admin.issue("ci", &["demo.*"]).await.expect("issued");
     let revoked = admin.revoke(What::Token(bearer)).await.expect("revoked");
-    let found = audited(&log, 2).await;
-    let line = found.iter().find(|line| line["act"] == "p2p.v1.AuthService/RevokeToken");
+    let entries = audited(&log, 2).await;
+    let line = entries.iter().find(|line| line["act"] == "p2p.v1.AuthService/RevokeToken");
     assert_eq!(line.expect("its line")["note"], format!("token {}", revoked.name));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn generic_calls_are_kept_with_whom_they_concerned() {
+async fn generic_calls_are_audited_with_their_targets() {
     let (certificates, node, _socket, log) = start("c1", "coordinator").await;
     let admin = certificates.client(&node, "admin").await;
     let (path, params) = ("p2p.v1.ClusterService/Evict", r#"{"nodeId": "no-such"}"#);
@@ -147,7 +147,7 @@ async fn generic_calls_are_kept_with_whom_they_concerned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_who_are_refused_by_a_limit_leave_no_lines() {
+async fn rate_limited_anonymous_clients_leave_no_audit_lines() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let log = certificates.path("audit.jsonl");
     // The limit is one request per minute, so only the burst passes, however slow the test is.
@@ -167,15 +167,15 @@ async fn strangers_who_are_refused_by_a_limit_leave_no_lines() {
         call.await.expect("no panic").expect_err("refused");
     }
     certificates.client(&node, "admin").await.issue("ci", &["demo.*"]).await.expect("issued");
-    let mut kept = 0;
+    let mut line_count = 0;
     eventually("the line of the admin", async || {
-        let found = lines(&log)?;
-        kept = found.len();
-        let last = found.iter().any(|line| line["act"] == "p2p.v1.AuthService/IssueToken");
-        if last { Ok(()) } else { Err(format!("{kept} lines")) }
+        let entries = lines(&log)?;
+        line_count = entries.len();
+        let last = entries.iter().any(|line| line["act"] == "p2p.v1.AuthService/IssueToken");
+        if last { Ok(()) } else { Err(format!("{line_count} lines")) }
     })
     .await;
-    assert!((30..40).contains(&kept), "{kept} lines");
+    assert!((30..40).contains(&line_count), "{line_count} lines");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,11 +205,11 @@ async fn the_user_of_a_worker_operates_that_node_and_nothing_else() {
     let gossip = GossipServiceClient::new(channel).exchange(frames).await;
     assert_eq!(gossip.expect_err("nobody speaks for a node").code(), Code::PermissionDenied);
     // A line is written once the response has ended, possibly after the caller received it, so the order may vary.
-    let mut found = audited(&log, 2).await;
-    found.sort_by_key(|line| line["act"].to_string());
-    assert_eq!(found[1]["by"], "spiffe://test/worker/w1");
+    let mut entries = audited(&log, 2).await;
+    entries.sort_by_key(|line| line["act"].to_string());
+    assert_eq!(entries[1]["by"], "spiffe://test/worker/w1");
     assert_eq!(
-        (&found[0]["act"], &found[0]["result"]),
+        (&entries[0]["act"], &entries[0]["result"]),
         (&"p2p.v1.ClusterService/Evict".into(), &"PERMISSION_DENIED".into())
     );
 }

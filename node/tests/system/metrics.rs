@@ -126,7 +126,7 @@ async fn expositions() -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_of_metrics_is_what_a_node_shows() {
+async fn the_page_of_metrics_matches_a_nodes_exported_metrics() {
     let [_, later] = expositions().await;
     let families = families(&later);
     let mut page = PREFACE.to_owned();
@@ -172,12 +172,12 @@ fn labels(family: &Family) -> String {
             format!("`{name}`: {}", values.join(", "))
         }
     };
-    let shown = family.labels.iter().filter(|(name, _)| *name != "le");
-    shown.map(label).collect::<Vec<_>>().join("; ")
+    let documented = family.labels.iter().filter(|(name, _)| *name != "le");
+    documented.map(label).collect::<Vec<_>>().join("; ")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_family_is_named_by_one_rule_and_shows_a_series_from_the_start() {
+async fn every_family_is_named_by_one_rule_and_has_a_series_from_the_start() {
     let [first, later] = expositions().await.map(|text| families(&text));
     // A family without series may be left out altogether.
     for name in later.keys() {

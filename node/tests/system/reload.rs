@@ -18,7 +18,7 @@ async fn start(certificates: &Certificates) -> (TestNode, Client) {
 }
 
 /// Requests the list of nodes `count` times and returns the statuses.
-async fn ask(client: &Client, count: usize) -> Vec<StatusCode> {
+async fn list_statuses(client: &Client, count: usize) -> Vec<StatusCode> {
     let (http, mut responses) = (client.http(true), Vec::new());
     for _ in 0..count {
         let response = http.get(client.url("/cluster/nodes")).send().await.expect("an answer");
@@ -28,27 +28,27 @@ async fn ask(client: &Client, count: usize) -> Vec<StatusCode> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reload_applies_what_it_can_and_names_what_takes_a_restart() {
+async fn a_reload_applies_live_settings_and_names_the_keys_that_need_a_restart() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (mut node, admin) = start(&certificates).await;
-    assert_eq!(ask(&admin, 3).await, [200; 3]);
+    assert_eq!(list_statuses(&admin, 3).await, [200; 3]);
 
     let strict = |config: NodeConfig| {
         config.set("rate_limit_default_requests", "1").set("rate_limit_default_burst", "2")
     };
-    let told = node.reloads(strict, "reload: done").await;
-    assert!(told.contains("applied=\"rate_limit_default_requests, rate_limit_default_burst\""), "{told}");
-    assert!(!told.contains("restart"), "{told}");
-    assert_eq!(ask(&admin, 3).await, [200, 200, 429]);
+    let logged = node.reloads(strict, "reload: done").await;
+    assert!(logged.contains("applied=\"rate_limit_default_requests, rate_limit_default_burst\""), "{logged}");
+    assert!(!logged.contains("restart"), "{logged}");
+    assert_eq!(list_statuses(&admin, 3).await, [200, 200, 429]);
 
     // The port does not change until a restart; settings that can be applied are.
     let roomy = |config: NodeConfig| {
         config.set("rate_limit_default_burst", "200").set("port", "1").set("gossip_interval_max", "40")
     };
-    let told = node.reloads(roomy, "needs_restart").await;
-    assert!(told.contains("applied=\"rate_limit_default_burst\""), "{told}");
-    assert!(told.contains("needs_restart=\"port, gossip_interval_max\""), "{told}");
-    assert_eq!(ask(&admin, 50).await, [200; 50]);
+    let logged = node.reloads(roomy, "needs_restart").await;
+    assert!(logged.contains("applied=\"rate_limit_default_burst\""), "{logged}");
+    assert!(logged.contains("needs_restart=\"port, gossip_interval_max\""), "{logged}");
+    assert_eq!(list_statuses(&admin, 50).await, [200; 50]);
     // This is reported until the node is restarted.
     node.reloads(|config| config, "needs_restart=\"port, gossip_interval_max\"").await;
     node.reloads(|config| config.set("port", "0").set("gossip_interval_max", "30"), "nothing has changed")
@@ -58,7 +58,7 @@ async fn a_reload_applies_what_it_can_and_names_what_takes_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mistake_anywhere_changes_nothing_and_is_said() {
+async fn any_validation_error_is_logged_and_changes_nothing() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (mut node, admin) = start(&certificates).await;
     let strict = |config: NodeConfig| config.set("rate_limit_default_burst", "1");
@@ -67,49 +67,49 @@ async fn a_mistake_anywhere_changes_nothing_and_is_said() {
 
     let wrong = |config| strict(config).set("prot", "1").set("log_level", "inof");
     node.reloads(wrong, refused).await;
-    for mistake in ["prot: unknown key, did you mean port?", "did you mean info?"] {
-        node.logs(mistake).await;
+    for error in ["prot: unknown key, did you mean port?", "did you mean info?"] {
+        node.logs(error).await;
     }
-    assert_eq!(ask(&admin, 5).await, [200; 5]);
+    assert_eq!(list_statuses(&admin, 5).await, [200; 5]);
     node.config = proper.clone();
 
     // A service refers to a file that does not exist.
     let service = "[{name: demo.v1.Greeter, upstream: 'http://127.0.0.1:1', descriptors: gone.bin}]";
-    let told = node.reloads(|config| strict(config).set("services", service), refused).await;
-    assert!(told.contains("services: demo.v1.Greeter: cannot read gone.bin"), "{told}");
+    let logged = node.reloads(|config| strict(config).set("services", service), refused).await;
+    assert!(logged.contains("services: demo.v1.Greeter: cannot read gone.bin"), "{logged}");
     node.config = proper.clone();
 
     // This setting takes effect at a restart, which would fail.
-    let told = node.reloads(|config| strict(config).set("ssl_ca_cert_file", "gone.pem"), refused).await;
-    assert!(told.contains("ssl_ca_cert_file names gone.pem, which does not exist"), "{told}");
+    let logged = node.reloads(|config| strict(config).set("ssl_ca_cert_file", "gone.pem"), refused).await;
+    assert!(logged.contains("ssl_ca_cert_file names gone.pem, which does not exist"), "{logged}");
     node.config = proper;
 
     // The key does not match the certificate.
     let key = certificates.read("c1_key.pem");
     std::fs::write(certificates.path("c1_key.pem"), certificates.read("admin_key.pem")).expect("written");
-    let told = node.reloads(strict, refused).await;
-    assert!(told.contains("does not belong to the certificate"), "{told}");
-    assert_eq!(ask(&admin, 5).await, [200; 5]);
+    let logged = node.reloads(strict, refused).await;
+    assert!(logged.contains("does not belong to the certificate"), "{logged}");
+    assert_eq!(list_statuses(&admin, 5).await, [200; 5]);
     let metrics = admin.metrics().await;
     assert_eq!((sample(&metrics, APPLIED), sample(&metrics, REFUSED)), (Some(0.0), Some(4.0)));
 
     std::fs::write(certificates.path("c1_key.pem"), key).expect("written");
     node.reloads(strict, "applied=\"rate_limit_default_burst\"").await;
-    assert_eq!(ask(&admin, 2).await, [200, 429]);
+    assert_eq!(list_statuses(&admin, 2).await, [200, 429]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_what_where_the_node_stands_and_what_it_logs_follow_a_reload() {
+async fn permissions_zone_labels_and_logging_follow_a_reload() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (mut node, admin) = start(&certificates).await;
     let anonymous = certificates.anonymous(&node).await;
-    assert_eq!(ask(&anonymous, 1).await, [401]);
+    assert_eq!(list_statuses(&anonymous, 1).await, [401]);
     // Only the first of several failures is a warning.
     let bad_token = async || {
         for _ in 0..2 {
-            let asked =
+            let request =
                 anonymous.http(true).get(anonymous.url("/cluster/nodes")).bearer_auth("no.such.token");
-            assert_eq!(asked.send().await.expect("an answer").status(), 401);
+            assert_eq!(request.send().await.expect("an answer").status(), 401);
         }
     };
     bad_token().await;
@@ -126,13 +126,13 @@ async fn who_may_what_where_the_node_stands_and_what_it_logs_follow_a_reload() {
     };
     node.reloads(adjust, "applied=\"zone, labels, metrics_require_auth, access, log_level\"").await;
     node.logs("this rule lets in callers without credentials").await;
-    assert_eq!(ask(&anonymous, 1).await, [200]);
+    assert_eq!(list_statuses(&anonymous, 1).await, [200]);
     let scrape = anonymous.http(true).get(anonymous.url("/metrics")).send().await.expect("an answer");
     assert_eq!(scrape.status(), 401);
     eventually("the new labels", async || {
         let members = admin.members().await.map_err(|status| status.to_string())?;
-        let seen = (members[0].zone.as_str(), members[0].labels.get("disk").map(String::as_str));
-        if seen == ("east", Some("ssd")) { Ok(()) } else { Err(format!("{seen:?}")) }
+        let actual = (members[0].zone.as_str(), members[0].labels.get("disk").map(String::as_str));
+        if actual == ("east", Some("ssd")) { Ok(()) } else { Err(format!("{actual:?}")) }
     })
     .await;
     bad_token().await;
@@ -140,7 +140,7 @@ async fn who_may_what_where_the_node_stands_and_what_it_logs_follow_a_reload() {
 
     node.config.keys.remove("access");
     node.reloads(|config| config, "applied=\"access\"").await;
-    assert_eq!(ask(&anonymous, 1).await, [401]);
+    assert_eq!(list_statuses(&anonymous, 1).await, [401]);
 }
 
 async fn reload(client: &Client, dry_run: bool) -> Result<ReloadResponse, Status> {
@@ -150,8 +150,8 @@ async fn reload(client: &Client, dry_run: bool) -> Result<ReloadResponse, Status
 /// The effective value of a key, and its source.
 async fn setting(client: &Client, key: &str) -> (String, String) {
     let config = client.system().get_config(GetConfigRequest {}).await.expect("an admin may").into_inner();
-    let found = config.settings.into_iter().find(|setting| setting.key == key);
-    let Setting { value, given_by, .. } = found.expect("every key is there");
+    let entry = config.settings.into_iter().find(|setting| setting.key == key);
+    let Setting { value, given_by, .. } = entry.expect("every key is there");
     (value, given_by)
 }
 
@@ -160,7 +160,7 @@ fn is(value: &str, given_by: &str) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_admin_has_the_configuration_read_anew_and_is_answered_what_came_of_it() {
+async fn an_admin_reloads_the_configuration_and_gets_the_result() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let log = certificates.path("audit.jsonl");
     let config = certificates
@@ -180,17 +180,17 @@ async fn an_admin_has_the_configuration_read_anew_and_is_answered_what_came_of_i
     let done = reload(&admin, false).await.expect("an admin may");
     assert_eq!((done.applied, done.needs_restart), (vec!["calls_max".to_owned()], vec!["port".to_owned()]));
     assert!(!done.certificates && done.mistakes.is_empty());
-    for (key, value, by) in [
+    for (key, value, source) in [
         ("calls_max", "77", "file"),
         ("port", &node.address.port().to_string(), "file"),
         ("zone", "\"east\"", "environment"),
         ("shutdown_grace", "\"10s\"", "default"),
     ] {
-        assert_eq!(setting(&admin, key).await, is(value, by), "{key}");
+        assert_eq!(setting(&admin, key).await, is(value, source), "{key}");
     }
     node.logs("applied=\"calls_max\"").await;
 
-    // A single mistake prevents all changes, and the response lists every mistake.
+    // A single validation error prevents all changes, and the response lists every error.
     node.rewrite(|config| config.set("calls_max", "78").set("prot", "1").set("log_level", "inof"));
     for dry_run in [true, false] {
         let refused = reload(&admin, dry_run).await.expect("an answer");
@@ -212,10 +212,10 @@ async fn an_admin_has_the_configuration_read_anew_and_is_answered_what_came_of_i
     node.reloads(|config| config.set("log_level", "info"), "applied=\"calls_max, log_level\"").await;
     assert_eq!(setting(&admin, "calls_max").await, is("78", "file"));
     eventually("the acts in the audit log", async || {
-        let kept = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        let notes = ["\"applied calls_max\"", "\"a dry run\"", "\"refused\""];
-        let missing: Vec<_> = notes.iter().filter(|note| !kept.contains(**note)).collect();
-        if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?} in {kept}")) }
+        let audit_log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+        let details = ["\"applied calls_max\"", "\"a dry run\"", "\"refused\""];
+        let missing: Vec<_> = details.iter().filter(|detail| !audit_log.contains(**detail)).collect();
+        if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?} in {audit_log}")) }
     })
     .await;
 }

@@ -30,8 +30,8 @@ async fn renewal_findings(client: &Client) -> Vec<String> {
 
 async fn awaits_findings(client: &Client, subjects: &[&str]) {
     eventually(&format!("findings about {subjects:?}"), async || {
-        let found = renewal_findings(client).await;
-        if found == subjects { Ok(()) } else { Err(format!("{found:?}")) }
+        let findings = renewal_findings(client).await;
+        if findings == subjects { Ok(()) } else { Err(format!("{findings:?}")) }
     })
     .await;
 }
@@ -133,7 +133,7 @@ async fn a_worker_restored_after_its_eviction_reports_that_it_cannot_renew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_coordinator_knows_what_became_of_its_join_tokens_from_its_first_request() {
+async fn a_restored_coordinator_knows_the_state_of_its_join_tokens_from_its_first_request() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let config = certificates.config("c1").set("port", &p2p_testkit::reserve_port().to_string());
     let mut coordinator = TestNode::start(Binary::Node, config).await;

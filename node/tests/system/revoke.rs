@@ -40,12 +40,12 @@ async fn a_revoked_token_is_refused_everywhere_within_a_second_and_its_streams_e
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let (leaked, other) = (issue(&admin, "ci").await, issue(&admin, "ci").await);
-    let mut strangers = Vec::new();
+    let mut anonymous_clients = Vec::new();
     for node in cluster.nodes() {
         let anonymous = cluster.certificates.anonymous(node).await;
         anonymous.awaits_verdict(&leaked, "").await;
         anonymous.awaits_verdict(&other, "").await;
-        strangers.push(anonymous);
+        anonymous_clients.push(anonymous);
     }
     // Two clients of the worker, one hop away from the greeter.
     let (thief, owner) = (
@@ -53,11 +53,11 @@ async fn a_revoked_token_is_refused_everywhere_within_a_second_and_its_streams_e
         cluster.certificates.anonymous(&cluster.w1).await,
     );
     let mut stolen = stream(&thief, &leaked).await;
-    let mut kept = stream(&owner, &other).await;
+    let mut unaffected = stream(&owner, &other).await;
 
     let info = admin.revoke(What::Token(leaked.clone())).await.expect("revoked");
     assert_eq!(info.kind, "token");
-    for anonymous in &strangers {
+    for anonymous in &anonymous_clients {
         anonymous.awaits_verdict(&leaked, "revoked").await;
     }
     let ended = tokio::time::timeout(TIMEOUT, async { while let Ok(Some(_)) = stolen.message().await {} });
@@ -65,19 +65,19 @@ async fn a_revoked_token_is_refused_everywhere_within_a_second_and_its_streams_e
     let refused = hello(&thief, &leaked).await.expect_err("revoked");
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     assert_eq!(refused.message(), "the access token is revoked");
-    assert!(kept.message().await.expect("it goes on").is_some(), "the other token's stream");
+    assert!(unaffected.message().await.expect("it goes on").is_some(), "the other token's stream");
     assert_eq!(hello(&owner, &other).await.expect("served").node, "g1");
 
     // Revoke all tokens of the subject. Those issued afterwards are valid.
     let info = admin.revoke(by_subject("ci")).await.expect("revoked");
     assert!(info.kind == "subject" && info.before.is_some());
-    for anonymous in &strangers {
+    for anonymous in &anonymous_clients {
         anonymous.awaits_verdict(&other, "revoked").await;
     }
     let fresh = issue(&admin, "ci").await;
-    strangers[1].awaits_verdict(&fresh, "").await;
+    anonymous_clients[1].awaits_verdict(&fresh, "").await;
     let unrelated = issue(&admin, "deploy").await;
-    strangers[2].awaits_verdict(&unrelated, "").await;
+    anonymous_clients[2].awaits_verdict(&unrelated, "").await;
 }
 
 /// Issues a token with `token` as the credential.
@@ -91,7 +91,7 @@ async fn mint(client: &Client, token: &str, scope: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_token_has_issued_falls_with_it() {
+async fn revoking_a_token_revokes_the_tokens_that_it_issued() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let scope = ["p2p.v1.AuthService/IssueToken", "demo.v1.Greeter/*"];
@@ -103,10 +103,10 @@ async fn what_a_token_has_issued_falls_with_it() {
         let thief = cluster.certificates.anonymous(&cluster.g1).await;
         thief.awaits_verdict(&stolen, "").await;
         let mut open = stream(&thief, &stolen).await;
-        let what = if by_id { What::Token(deploy) } else { by_subject("deploy") };
-        admin.revoke(what).await.expect("revoked");
-        let asking = cluster.certificates.anonymous(&cluster.g1).await;
-        asking.awaits_verdict(&stolen, "revoked").await;
+        let target = if by_id { What::Token(deploy) } else { by_subject("deploy") };
+        admin.revoke(target).await.expect("revoked");
+        let anonymous = cluster.certificates.anonymous(&cluster.g1).await;
+        anonymous.awaits_verdict(&stolen, "revoked").await;
         let ended = tokio::time::timeout(TIMEOUT, async { while let Ok(Some(_)) = open.message().await {} });
         ended.await.expect("the stream of a token that it has issued ends");
     }
@@ -141,14 +141,14 @@ async fn the_streams_that_a_node_passed_on_end_with_their_token() {
         stream
     };
     let (slow, pouring) = (passed_on(&tokens[0], 20).await, passed_on(&tokens[0], 0).await);
-    let mut kept = passed_on(&tokens[1], 20).await;
+    let mut unaffected = passed_on(&tokens[1], 20).await;
     let (slow, pouring) = (tokio::spawn(end(slow)), tokio::spawn(end(pouring)));
     admin.revoke(What::Token(tokens[0].clone())).await.expect("revoked");
     for stream in [pouring, slow] {
         let ended = tokio::time::timeout(TIMEOUT, stream).await.expect("it ends").expect("read");
         assert_eq!(ended, "Unauthenticated: the access token is revoked");
     }
-    assert!(kept.message().await.expect("it goes on").is_some(), "on the same connection");
+    assert!(unaffected.message().await.expect("it goes on").is_some(), "on the same connection");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +178,7 @@ async fn a_revocation_survives_the_end_of_every_node_right_after_it_was_acknowle
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_revoke_is_told_so_and_nonsense_changes_nothing() {
+async fn an_unauthorized_or_invalid_revocation_is_refused_and_changes_nothing() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let token = issue(&admin, "ci").await;
@@ -197,7 +197,7 @@ async fn who_may_not_revoke_is_told_so_and_nonsense_changes_nothing() {
     assert_eq!(info.reason, "NOT_COORDINATOR");
     assert_eq!(info.metadata["coordinators"], cluster.c1.address.to_string());
     let far = u64::MAX;
-    for what in [
+    for target in [
         What::Jti(String::new()),
         What::Jti("with space".to_owned()),
         What::Token("nonsense".to_owned()),
@@ -205,8 +205,8 @@ async fn who_may_not_revoke_is_told_so_and_nonsense_changes_nothing() {
         by_subject("spiffe://test/admin/admin"),
         What::Subject(RevokeSubject { subject: "ci".to_owned(), before: far }),
     ] {
-        let refused = admin.revoke(what.clone()).await.expect_err("nonsense");
-        assert_eq!(refused.code(), Code::InvalidArgument, "{what:?}: {refused}");
+        let refused = admin.revoke(target.clone()).await.expect_err("nonsense");
+        assert_eq!(refused.code(), Code::InvalidArgument, "{target:?}: {refused}");
     }
     admin.awaits_verdict(&token, "").await;
     for _ in 0..2 {

@@ -191,7 +191,7 @@ async fn two_coordinators_come_through_a_whole_rotation_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_coordinator_has_revoked_that_is_gone_stays_revoked_for_those_who_join_under_the_new_root() {
+async fn revocations_of_a_departed_coordinator_apply_to_nodes_that_join_under_the_new_root() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let c1 = start(&certificates, "c1", &[]).await;
     let admin = certificates.client(&c1, "admin").await;

@@ -4,7 +4,7 @@ use crate::support::{Binary, Certificates, TestNode, eventually};
 use p2p_proto::v1::MemberState;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_says_why_it_exits_at_any_log_level() {
+async fn a_node_prints_its_exit_reason_at_any_log_level() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     for level in ["warning", "off", "p2p_node::gossip=debug", "chatty"] {
         let config = certificates
@@ -32,7 +32,7 @@ async fn a_new_member_is_saved_long_before_the_autosave_interval() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_creates_a_ca_says_so_and_can_keep_key_and_certificate_in_one_file() {
+async fn a_coordinator_logs_that_it_creates_a_ca_and_can_store_key_and_certificate_in_one_file() {
     let config = Certificates::new(&["c1:coordinator"]).config("c1");
     let files = [
         ("ssl_cert_file", "both"),
@@ -81,7 +81,7 @@ async fn the_original_serves_again_soon_after_its_clone_stops() {
         let members = admin.members().await.unwrap();
         members.into_iter().find(|member| member.node_id == "g1").unwrap().addresses.remove(0)
     };
-    // The one that is ahead stops. Otherwise its rival would stay silent for a minute, longer than any test waits.
+    // The process that is ahead stops. Otherwise the other process would stay silent for a minute, longer than any test waits.
     if address().await == first.address.to_string() {
         std::mem::swap(&mut first, &mut second);
     }

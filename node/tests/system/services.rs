@@ -33,7 +33,7 @@ async fn next(watch: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_is_open_to_strangers_and_follows_the_registry() {
+async fn health_is_open_to_anonymous_clients_and_follows_the_registry() {
     let cluster = Cluster::start().await;
     // Through a node other than the provider.
     let anonymous = cluster.certificates.anonymous(&cluster.w1).await;
@@ -70,18 +70,20 @@ macro_rules! reflection_test {
         #[tokio::test(flavor = "multi_thread")]
         async fn $test() {
             use tonic_reflection::pb::$version::{
-                ServerReflectionRequest, ServerReflectionResponse,
-                server_reflection_request::MessageRequest as Ask,
-                server_reflection_response::MessageResponse as Answer,
+                ServerReflectionRequest, ServerReflectionResponse, server_reflection_request::MessageRequest,
+                server_reflection_response::MessageResponse,
             };
             let cluster = Cluster::start().await;
             let (certificates, node) = (&cluster.certificates, &cluster.w1);
             let path =
                 concat!("/grpc.reflection.", stringify!($version), ".ServerReflection/ServerReflectionInfo");
-            let ask = async |client: &Client, questions: Vec<Ask>| -> Result<Vec<Answer>, Status> {
-                let requests = questions
-                    .into_iter()
-                    .map(|ask| ServerReflectionRequest { host: String::new(), message_request: Some(ask) });
+            let reflect = async |client: &Client,
+                                 questions: Vec<MessageRequest>|
+                   -> Result<Vec<MessageResponse>, Status> {
+                let requests = questions.into_iter().map(|query| ServerReflectionRequest {
+                    host: String::new(),
+                    message_request: Some(query),
+                });
                 let requests: Vec<_> = requests.collect();
                 let mut grpc = Grpc::new(client.channel.clone());
                 grpc.ready().await.expect("connected");
@@ -99,19 +101,21 @@ macro_rules! reflection_test {
             // Not the node that provides the greeter.
             let admin = certificates.client(node, "admin").await;
             let questions = vec![
-                Ask::ListServices(String::new()),
-                Ask::FileContainingSymbol("demo.v1.Greeter".to_owned()),
-                Ask::FileContainingSymbol("p2p.v1.SystemService.GetInfo".to_owned()),
-                Ask::FileByFilename("greeter.proto".to_owned()),
-                Ask::FileContainingSymbol("demo.v1.HelloRequest".to_owned()),
-                Ask::FileContainingSymbol("demo.v1.Greeter.SayHello".to_owned()),
-                Ask::FileContainingSymbol("no.Such".to_owned()),
-                Ask::FileByFilename("no/such.proto".to_owned()),
+                MessageRequest::ListServices(String::new()),
+                MessageRequest::FileContainingSymbol("demo.v1.Greeter".to_owned()),
+                MessageRequest::FileContainingSymbol("p2p.v1.SystemService.GetInfo".to_owned()),
+                MessageRequest::FileByFilename("greeter.proto".to_owned()),
+                MessageRequest::FileContainingSymbol("demo.v1.HelloRequest".to_owned()),
+                MessageRequest::FileContainingSymbol("demo.v1.Greeter.SayHello".to_owned()),
+                MessageRequest::FileContainingSymbol("no.Such".to_owned()),
+                MessageRequest::FileByFilename("no/such.proto".to_owned()),
             ];
-            let responses = ask(&admin, questions.clone()).await.expect("answered");
+            let responses = reflect(&admin, questions.clone()).await.expect("answered");
             assert_eq!(responses.len(), questions.len());
 
-            let Answer::ListServicesResponse(list) = &responses[0] else { panic!("{:?}", responses[0]) };
+            let MessageResponse::ListServicesResponse(list) = &responses[0] else {
+                panic!("{:?}", responses[0])
+            };
             let names: Vec<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
             for name in [
                 "demo.v1.Greeter",
@@ -125,38 +129,48 @@ macro_rules! reflection_test {
             let described =
                 [(1, "Greeter"), (2, "SystemService"), (3, "Greeter"), (4, "Greeter"), (5, "Greeter")];
             for (response, service) in described {
-                let Answer::FileDescriptorResponse(files) = &responses[response] else {
+                let MessageResponse::FileDescriptorResponse(files) = &responses[response] else {
                     panic!("{:?}", responses[response])
                 };
                 let files = files.file_descriptor_proto.iter().map(|file| {
                     prost_types::FileDescriptorProto::decode(file.as_slice()).expect("a descriptor")
                 });
                 let files: Vec<_> = files.collect();
-                assert!(files.iter().any(|file| file.service.iter().any(|found| found.name() == service)));
+                assert!(
+                    files
+                        .iter()
+                        .any(|file| file.service.iter().any(|descriptor| descriptor.name() == service))
+                );
                 let sent: Vec<&str> = files.iter().map(|file| file.name()).collect();
                 for import in files.iter().flat_map(|file| &file.dependency) {
                     assert!(sent.contains(&import.as_str()), "{import} is missing from {sent:?}");
                 }
             }
             for response in &responses[6..] {
-                let Answer::ErrorResponse(error) = response else { panic!("{response:?}") };
+                let MessageResponse::ErrorResponse(error) = response else { panic!("{response:?}") };
                 assert_eq!(error.error_code, i32::from(Code::NotFound));
             }
 
-            // Descriptors are kept while no provider can be asked, but the service is no longer listed.
+            // Descriptors are retained while no provider is reachable, but the service is no longer listed.
             cluster.g1.signal(Signal::KILL);
             admin.awaits_state("g1", p2p_proto::v1::MemberState::Down).await;
             // The registry follows the view a moment later.
             crate::support::eventually("the service is not listed", async || {
-                let responses = ask(&admin, vec![Ask::ListServices(String::new())]).await.expect("answered");
-                let Answer::ListServicesResponse(list) = &responses[0] else { panic!("{:?}", responses[0]) };
+                let responses = reflect(&admin, vec![MessageRequest::ListServices(String::new())])
+                    .await
+                    .expect("answered");
+                let MessageResponse::ListServicesResponse(list) = &responses[0] else {
+                    panic!("{:?}", responses[0])
+                };
                 let is_listed = list.service.iter().any(|service| service.name == "demo.v1.Greeter");
                 if is_listed { Err(format!("{list:?}")) } else { Ok(()) }
             })
             .await;
 
             let anonymous = certificates.anonymous(node).await;
-            let refused = ask(&anonymous, vec![Ask::ListServices(String::new())]).await.expect_err("refused");
+            let refused = reflect(&anonymous, vec![MessageRequest::ListServices(String::new())])
+                .await
+                .expect_err("refused");
             assert_eq!(refused.code(), Code::Unauthenticated);
         }
     };
@@ -166,7 +180,7 @@ reflection_test!(reflection_v1_lists_and_describes_services, v1);
 reflection_test!(reflection_v1alpha_lists_and_describes_services, v1alpha);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_system_service_tells_plausible_facts() {
+async fn the_system_service_returns_plausible_values() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let client = certificates.client(&node, "admin").await;

@@ -81,7 +81,7 @@ impl Host {
 
 /// Places the node on its host in the network of `halves.sh`.
 fn placed(config: NodeConfig) -> NodeConfig {
-    let (half, number) = place(&config.name);
+    let (half, number) = position(&config.name);
     let name = config.name.clone();
     config
         .set("bind_address", "0.0.0.0")
@@ -90,20 +90,20 @@ fn placed(config: NodeConfig) -> NodeConfig {
         .on(&name, [10, 78, half, number].into())
 }
 
-fn place(host: &str) -> (u8, u8) {
+fn position(host: &str) -> (u8, u8) {
     let hosts = (1..).zip(HALVES).flat_map(|(half, hosts)| hosts.iter().map(move |host| (half, *host)));
-    let (number, (half, _)) = (11..).zip(hosts).find(|(_, (_, found))| *found == host).expect("a host");
+    let (number, (half, _)) = (11..).zip(hosts).find(|(_, (_, name))| *name == host).expect("a host");
     (half, number)
 }
 
 fn address(host: &str) -> String {
-    format!("10.77.0.{}:{PORT}", place(host).1)
+    format!("10.77.0.{}:{PORT}", position(host).1)
 }
 
 /// Waits until each of `hosts` sees each of `others` in one of `states`.
-async fn all_see(what: &str, hosts: &[&Host], others: &[&str], states: &[MemberState]) -> Duration {
+async fn all_see(description: &str, hosts: &[&Host], others: &[&str], states: &[MemberState]) -> Duration {
     let limit = if states.contains(&MemberState::Down) { SPLIT } else { HEAL };
-    let waits = hosts.iter().map(|host| within(limit, what, async || host.sees(others, states).await));
+    let waits = hosts.iter().map(|host| within(limit, description, async || host.sees(others, states).await));
     join_all(waits).await.into_iter().max().expect("hosts")
 }
 
@@ -113,7 +113,7 @@ async fn epochs(host: &Host) -> BTreeMap<String, u64> {
     members.into_iter().map(|member| (member.node_id, member.epoch)).collect()
 }
 
-/// Makes calls through `entry` until a hundred in a row were answered within a second each. Returns how many failed, and
+/// Makes calls through `entry` until a hundred in a row got a response within a second each. Returns how many failed, and
 /// when the last of these ended.
 async fn call_until_served(entry: &Host, cut: Instant) -> (u32, Duration) {
     let (mut failed, mut last, mut in_a_row) = (0, Duration::ZERO, 0);
@@ -165,11 +165,11 @@ async fn split_and_heal() {
         let config = certificates.config(name).open_to_authenticated().seeds(&[&at_c1, &at_c2]);
         Host::start(&certificates, binary, config).await
     };
-    let join = async |by: &Host, name: &str, role: &str| {
+    let join = async |coordinator: &Host, name: &str, role: &str| {
         let request =
             CreateJoinTokenRequest { role: role.to_owned(), node_id: name.to_owned(), ..Default::default() };
         let file = certificates.path(&format!("{name}.token"));
-        fs::write(&file, by.admin.join_token(request).await.expect("a token")).expect("written");
+        fs::write(&file, coordinator.admin.join_token(request).await.expect("a token")).expect("written");
         Host::start(&certificates, Binary::Node, NodeConfig::joining(name, &file)).await
     };
 
@@ -202,16 +202,19 @@ async fn split_and_heal() {
     let cut = Instant::now();
     let doubted = [MemberState::Suspect, MemberState::Down];
     let (far_from_first, far_from_second) = (["c2", "w2", "g2"], ["c1", "w1", "g1"]);
-    let seen = async |what, states: &[MemberState]| {
+    let await_states = async |description, states: &[MemberState]| {
         let (one, other) = tokio::join!(
-            all_see(what, &first, &far_from_first, states),
-            all_see(what, &second, &far_from_second, states)
+            all_see(description, &first, &far_from_first, states),
+            all_see(description, &second, &far_from_second, states)
         );
         one.max(other)
     };
     let calls = async || tokio::join!(call_until_served(&w1, cut), call_until_served(&w2, cut));
-    let (suspect, down, failures) =
-        tokio::join!(seen("a doubt", &doubted), seen("the end", &[MemberState::Down]), calls());
+    let (suspect, down, failures) = tokio::join!(
+        await_states("a doubt", &doubted),
+        await_states("the end", &[MemberState::Down]),
+        calls()
+    );
     println!("cut: each half suspects the other after {suspect:?}, and declares it down after {down:?}");
     for (entry, (count, last)) in [("w1", failures.0), ("w2", failures.1)] {
         println!("cut: {count} calls through {entry} failed, the last one {last:?} after the cut");

@@ -19,20 +19,20 @@ use tokio::{
 
 /// Reads messages until one has, for each of `wanted`, a line that begins with it. Returns that message.
 async fn hears(manager: &UnixDatagram, wanted: &[&str]) -> String {
-    let heard = async {
-        let mut seen = Vec::new();
+    let receiving = async {
+        let mut received = Vec::new();
         loop {
             let mut bytes = [0; 4096];
             let length = manager.recv(&mut bytes).await.expect("received");
             let message = String::from_utf8_lossy(&bytes[..length]).into_owned();
-            if wanted.iter().all(|word| message.lines().any(|line| line.starts_with(word))) {
+            if wanted.iter().all(|prefix| message.lines().any(|line| line.starts_with(prefix))) {
                 return message;
             }
-            seen.push(message);
-            assert!(seen.len() < 1000, "no {wanted:?} in {seen:?}");
+            received.push(message);
+            assert!(received.len() < 1000, "no {wanted:?} in {received:?}");
         }
     };
-    tokio::time::timeout(TIMEOUT, heard).await.unwrap_or_else(|_| panic!("no {wanted:?}"))
+    tokio::time::timeout(TIMEOUT, receiving).await.unwrap_or_else(|_| panic!("no {wanted:?}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,19 +29,19 @@ async fn issue_with(
         ..Default::default()
     });
     if let Some(token) = token {
-        show(&mut request, token);
+        add_bearer(&mut request, token);
     }
     let response = AuthServiceClient::new(client.channel.clone()).issue_token(request).await?;
     Ok(response.into_inner().token)
 }
 
-fn show<T>(request: &mut Request<T>, token: &str) {
+fn add_bearer<T>(request: &mut Request<T>, token: &str) {
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a value"));
 }
 
 fn hello(token: &str) -> Request<HelloRequest> {
     let mut request = Request::new(HelloRequest { name: "world".to_owned() });
-    show(&mut request, token);
+    add_bearer(&mut request, token);
     request
 }
 
@@ -99,11 +99,11 @@ async fn a_token_with_a_scope_can_call_exactly_that_through_any_node() {
 
         // Everything else is denied, with a message that names the missing scope.
         let mut gather = Request::new(tokio_stream::iter([HelloRequest { name: "world".to_owned() }]));
-        show(&mut gather, &token);
+        add_bearer(&mut gather, &token);
         let mut nodes = Request::new(ListNodesRequest {});
-        show(&mut nodes, &token);
+        add_bearer(&mut nodes, &token);
         let mut info = Request::new(GetInfoRequest {});
-        show(&mut info, &token);
+        add_bearer(&mut info, &token);
         for (status, path) in [
             (client.greeter().gather(gather).await.expect_err("denied"), "demo.v1.Greeter/Gather"),
             (
@@ -156,7 +156,7 @@ async fn a_token_comes_before_the_certificate_and_a_bad_one_is_named() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let token = issue(&admin, &["demo.*"], 600).await.expect("issued");
-    // If an admin presents a token, only the token's permissions count.
+    // If an admin presents a token, only the token's permissions apply.
     let reply = admin.greeter().say_hello(hello(&token)).await.expect("greeted").into_inner();
     assert_eq!(reply.caller, "ci");
     let response = http(&admin, Method::GET, "/cluster/nodes", &token).send().await.expect("an answer");
@@ -197,11 +197,11 @@ async fn a_token_comes_before_the_certificate_and_a_bad_one_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_shows_the_keys_and_verifies_while_all_coordinators_are_down() {
+async fn every_node_publishes_the_keys_and_verifies_while_all_coordinators_are_down() {
     let mut cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
     let token = issue(&admin, &["demo.*"], 600).await.expect("issued");
-    let mut shown = Vec::new();
+    let mut key_sets = Vec::new();
     for entry in cluster.nodes() {
         let client = cluster.certificates.anonymous(entry).await;
         accepts(&client, &token).await;
@@ -211,9 +211,9 @@ async fn every_node_shows_the_keys_and_verifies_while_all_coordinators_are_down(
         let keys: Value = serde_json::from_str(&response.text().await.expect("text")).expect("JSON");
         assert_eq!(keys["keys"][0]["kty"], "OKP");
         assert_eq!((&keys["keys"][0]["use"], &keys["keys"][0]["alg"]), (&json!("sig"), &json!("EdDSA")));
-        shown.push(keys);
+        key_sets.push(keys);
     }
-    assert!(shown.iter().all(|keys| *keys == shown[0]), "{shown:?}");
+    assert!(key_sets.iter().all(|keys| *keys == key_sets[0]), "{key_sets:?}");
 
     cluster.c1.signal(rustix::process::Signal::KILL);
     cluster.c1.ends().await;
@@ -285,7 +285,7 @@ async fn each_method_of_a_deployer_compares_the_service_unless_its_row_concerns_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_names_the_coordinators_for_what_it_does_not_do() {
+async fn a_worker_names_the_coordinators_for_methods_that_it_does_not_serve() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.w1).await;
     let status = issue(&admin, &["demo.*"], 60).await.expect_err("not here");

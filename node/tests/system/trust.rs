@@ -97,9 +97,9 @@ async fn a_revoked_admin_loses_connections_and_sessions_and_a_later_certificate_
     for node in [&mut cluster.c1, &mut cluster.w1, &mut cluster.g1] {
         kill(node).await;
     }
-    let alone = cluster.c1.start_again(Binary::Node).await;
-    assert!(!admits(certificates, &alone, &revoked).await);
-    assert!(admits(certificates, &alone, &later).await);
+    let restarted = cluster.c1.start_again(Binary::Node).await;
+    assert!(!admits(certificates, &restarted, &revoked).await);
+    assert!(admits(certificates, &restarted, &later).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,22 +151,22 @@ async fn a_coordinator_that_has_met_no_saved_member_keeps_their_names_until_they
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_evicted_node_says_so_also_after_a_restart() {
+async fn an_evicted_node_reports_its_eviction_also_after_a_restart() {
     let mut cluster = Cluster::start().await;
     evict(&cluster.admin(&cluster.c1).await, "w1").await;
-    let says_so = async |node: &TestNode| {
+    let awaits_finding = async |node: &TestNode| {
         let admin = cluster.certificates.client(node, "admin").await;
         eventually("the finding", async || {
-            let found = admin.system().examine(ExamineRequest {}).await.expect("examined").into_inner();
-            let is_told =
-                found.findings.iter().any(|finding| finding.check == "evicted") && found.legs.is_empty();
-            if is_told { Ok(()) } else { Err(format!("{found:?}")) }
+            let examined = admin.system().examine(ExamineRequest {}).await.expect("examined").into_inner();
+            let is_reported = examined.findings.iter().any(|finding| finding.check == "evicted")
+                && examined.legs.is_empty();
+            if is_reported { Ok(()) } else { Err(format!("{examined:?}")) }
         })
         .await;
     };
-    says_so(&cluster.w1).await;
+    awaits_finding(&cluster.w1).await;
     kill(&mut cluster.w1).await;
-    says_so(&cluster.w1.start_again(Binary::Node).await).await;
+    awaits_finding(&cluster.w1.start_again(Binary::Node).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,8 +45,8 @@ enum Step {
     Partition,
 }
 
-/// What one side of a partition does.
-const ACTS: [Step; 7] = [
+/// The operations that one side of a partition performs.
+const OPERATIONS: [Step; 7] = [
     Step::Join,
     Step::Replace,
     Step::Evict,
@@ -244,7 +244,7 @@ impl History {
         self.meet().await;
     }
 
-    /// A copy of old files becomes the member, and asks a coordinator that has missed the renewal.
+    /// A copy of old files becomes the member, and contacts a coordinator that has missed the renewal.
     async fn run_copy(&mut self, worker: &str, at: &str) {
         let absent = self.stop(if at == "c1" { "c2" } else { "c1" }).await;
         let old = self.renew(worker, at).await;
@@ -271,7 +271,7 @@ impl History {
         }
         for at in COORDINATORS {
             for _ in 0..2 {
-                let step = ACTS.into_iter().choose(&mut self.random).expect("a step");
+                let step = OPERATIONS.into_iter().choose(&mut self.random).expect("a step");
                 self.take(step, at).await;
             }
             let next = std::mem::take(&mut waiting);
@@ -350,7 +350,7 @@ async fn no_history_lets_anybody_back_in_or_locks_a_rightful_holder_out() {
         for at in COORDINATORS {
             history.take(Step::IssueToken, at).await;
         }
-        let mut steps = [&ACTS[..], &FAULTS[..]].concat();
+        let mut steps = [&OPERATIONS[..], &FAULTS[..]].concat();
         steps.shuffle(&mut history.random);
         for step in steps {
             // A restore loses what has reached nobody else.

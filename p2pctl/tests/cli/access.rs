@@ -115,7 +115,7 @@ impl Rig {
         rig
     }
 
-    /// Returns the standard output, and the notes.
+    /// Returns the standard output, and the standard error.
     #[track_caller]
     fn policy(&self, line: &str, code: i32) -> (String, String) {
         let output = self.node.p2pctl(&format!("policy {line}").split(' ').collect::<Vec<_>>());
@@ -223,26 +223,26 @@ async fn real_calls_agree_with_who_and_under_default_deny_with_the_grants() {
 #[tokio::test(flavor = "multi_thread")]
 async fn default_deny_names_whom_it_locks_out_and_disallow_ends_connections() {
     let rig = Rig::start().await;
-    let notes = rig.policy("allow db --workload x --nodes c", 0).1;
+    let stderr = rig.policy("allow db --workload x --nodes c", 0).1;
     assert!(
-        notes.contains("admins, coordinators, and access tokens") && !notes.contains("default deny"),
-        "{notes}"
+        stderr.contains("admins, coordinators, and access tokens") && !stderr.contains("default deny"),
+        "{stderr}"
     );
     let mut open = TcpStream::connect(("127.0.0.1", rig.ports[&("workload:x", "db")])).await.expect("open");
     assert!(responds(&mut open, "GET").await);
 
-    let notes = rig.policy("default deny", 0).1;
+    let stderr = rig.policy("default deny", 0).1;
     for (service, _) in SERVICES {
-        assert!(notes.contains(&format!("admin has called {service} within")), "{notes}");
+        assert!(stderr.contains(&format!("admin has called {service} within")), "{stderr}");
     }
-    assert!(!notes.contains("x has called"), "{notes}");
+    assert!(!stderr.contains("x has called"), "{stderr}");
 
     rig.policy("disallow db --workload x", 0);
     tokio::time::timeout(TIMEOUT, open.read_to_end(&mut Vec::new())).await.expect("it ends").ok();
 }
 
 #[test]
-fn concurrent_grants_at_two_coordinators_are_all_kept() {
+fn concurrent_grants_at_two_coordinators_are_all_stored() {
     let mut first = Node::new(60);
     first.start(&[]);
     let mut second = Node::new(60);

@@ -59,7 +59,7 @@ fn a_lost_ca_comes_back_from_its_backup() {
 }
 
 #[test]
-fn what_is_no_ca_or_no_passphrase_ends_with_one_sentence() {
+fn an_invalid_ca_or_passphrase_fails_with_one_sentence() {
     let directory = tempfile::tempdir().expect("a directory");
     let dir = directory.path();
     let json = fails(dir, &["-o", "json", "ca", "backup", "--out", "x"], 1);
@@ -74,15 +74,15 @@ fn what_is_no_ca_or_no_passphrase_ends_with_one_sentence() {
 }
 
 #[test]
-fn the_root_is_replaced_only_by_who_says_so() {
+fn the_root_is_replaced_only_after_confirmation() {
     let directory = tempfile::tempdir().expect("a directory");
     let rotate = |more: &[&str], code: i32| {
         let nowhere = ["--endpoint", "http://127.0.0.1:1", "ca", "rotate"];
         fails(directory.path(), &[&nowhere, more].concat(), code)
     };
     for more in [[].as_slice(), &["--no-wait"], &["--force", "w-7"]] {
-        let asked = rotate(more, 2);
-        assert!(asked.contains("Replace the root") && asked.contains("Pass --yes to confirm"), "{asked}");
+        let prompt = rotate(more, 2);
+        assert!(prompt.contains("Replace the root") && prompt.contains("Pass --yes to confirm"), "{prompt}");
     }
     // With --status or --yes it proceeds to call the node, which is not there.
     for more in [["--status"].as_slice(), &["--yes"], &["--force", "w-7", "--yes"]] {
@@ -91,7 +91,7 @@ fn the_root_is_replaced_only_by_who_says_so() {
 }
 
 #[test]
-fn a_rotation_shows_that_it_waits() {
+fn a_rotation_reports_that_it_waits() {
     let dev = Dev::start();
     let mut rotate = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
     let mut screen = Screen::open(rotate.args(["ca", "rotate", "--yes"]));

@@ -67,7 +67,7 @@ fn a_cluster_is_set_up_grown_and_checked() {
 }
 
 #[test]
-fn structured_output_is_what_scripts_read() {
+fn structured_output_is_machine_readable() {
     let dir = tempfile::tempdir().expect("a directory");
     let text = session(
         dir.path(),
@@ -146,17 +146,17 @@ fn a_reissued_certificate_keeps_its_role_unless_one_is_given() {
 }
 
 #[test]
-fn a_certificate_that_its_ca_cuts_short_says_so() {
+fn a_lifetime_that_the_ca_shortens_is_reported() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(!session(dir.path(), &["certs generate --days 30"]).contains("expires"));
     for line in ["certs issue --admin ann --days 365", "certs generate --node w2"] {
-        let said = session(dir.path(), &[line]);
-        assert!(said.contains("because its CA expires then") && !said.contains("365d"), "{said}");
+        let output = session(dir.path(), &[line]);
+        assert!(output.contains("because its CA expires then") && !output.contains("365d"), "{output}");
     }
 }
 
 #[test]
-fn the_owner_of_two_ca_keys_is_told_which_to_use() {
+fn with_two_ca_keys_the_message_names_the_key_to_use() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(!session(dir.path(), &["certs generate", "certs issue --admin a"]).contains("two CA keys"));
     for file in ["ca_cert.pem", "ca_key.pem"] {

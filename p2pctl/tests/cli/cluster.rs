@@ -1,4 +1,4 @@
-//! The output of verbs that ask a node, when all is well, as a golden file.
+//! The output of verbs that query a node, when all is well, as a golden file.
 
 use crate::support::{
     golden::{assert_golden, session},
@@ -18,7 +18,7 @@ fn stable(line: &str) -> String {
 }
 
 #[test]
-fn a_node_tells_of_its_cluster_its_services_and_their_methods() {
+fn a_node_lists_its_cluster_its_services_and_their_methods() {
     let mut node = Node::new(3650);
     node.start(&[]);
     // It accepts connections, which is enough for its health check.
@@ -40,8 +40,8 @@ fn a_node_tells_of_its_cluster_its_services_and_their_methods() {
         r#"rpc call p2p.v1.SystemService/Echo '{"message": "hi"}'"#,
         "token issue --subject ci --scope p2p.v1.SystemService/Echo --ttl 90m",
     ];
-    let told = session(node.path(), &commands);
-    let told: String = told.lines().map(stable).collect();
-    let told = told.replace(&port, "UPSTREAM").replace(env!("CARGO_PKG_VERSION"), "VERSION");
-    assert_golden("cluster", &node.steady(&told));
+    let transcript = session(node.path(), &commands);
+    let transcript: String = transcript.lines().map(stable).collect();
+    let transcript = transcript.replace(&port, "UPSTREAM").replace(env!("CARGO_PKG_VERSION"), "VERSION");
+    assert_golden("cluster", &node.steady(&transcript));
 }

@@ -40,9 +40,9 @@ fn read(directory: &Path, file: &str) -> String {
 }
 
 #[test]
-fn settings_are_shown_changed_and_taken_out() {
+fn settings_are_printed_changed_and_removed() {
     let dir = directory();
-    let shown = session(
+    let transcript = session(
         dir.path(),
         &[
             "config get --file node.yaml",
@@ -68,19 +68,19 @@ fn settings_are_shown_changed_and_taken_out() {
             "config diff --file node.yaml -o json",
         ],
     );
-    let left = format!("{shown}$ cat node.yaml\n{}", read(dir.path(), "node.yaml"));
+    let left = format!("{transcript}$ cat node.yaml\n{}", read(dir.path(), "node.yaml"));
     assert_golden("config_edit", &left);
 }
 
 #[test]
-fn what_the_node_would_refuse_is_refused_in_the_same_words() {
+fn an_invalid_setting_is_refused_with_the_nodes_message() {
     let dir = directory();
     fs::write(dir.path().join("wrong.yaml"), "prot: 1\nport: x\nzone: a\n").expect("written");
     fs::write(dir.path().join("broken.yaml"), "port: [1\n").expect("written");
     fs::write(dir.path().join("anchors.yaml"), "node_id: a\nzone: &z eu\nlabels: {zone: *z}\n")
         .expect("written");
     fs::write(dir.path().join("binary.yaml"), b"port: \xff\n").expect("written");
-    let shown = session(
+    let transcript = session(
         dir.path(),
         &[
             "config set port 70000 --file node.yaml",
@@ -110,14 +110,14 @@ fn what_the_node_would_refuse_is_refused_in_the_same_words() {
             "config show-defaults prot",
         ],
     );
-    assert_golden("config_refused", &shown);
+    assert_golden("config_refused", &transcript);
     assert_eq!(read(dir.path(), "node.yaml"), FILE, "what is refused changes nothing");
 }
 
 #[test]
-fn a_file_is_made_for_a_new_node_which_the_node_takes() {
+fn a_file_generated_for_a_new_node_is_accepted_by_the_node() {
     let dir = tempfile::tempdir().expect("a directory");
-    let shown = session(
+    let transcript = session(
         dir.path(),
         &[
             "config init --file c-1.yaml --role coordinator --node-id c-1 --cluster-id shop",
@@ -135,7 +135,7 @@ fn a_file_is_made_for_a_new_node_which_the_node_takes() {
             "config show-defaults node_id -o json",
         ],
     );
-    assert_golden("config_init", &shown);
+    assert_golden("config_init", &transcript);
     let file = read(dir.path(), "w-1.yaml");
     assert!(file.contains("config show-defaults") && file.contains("\nnode_id: w-1\n"), "{file}");
     assert!(!file.contains("shutdown_grace"), "{file}");
@@ -153,20 +153,20 @@ fn a_new_file_that_does_not_fit_on_the_disk_leaves_nothing_behind() {
         .current_dir(dir.path())
         .output()
         .expect("ran");
-    let why = text(&output.stderr);
-    assert!(output.status.code() == Some(1) && why.contains("cannot write node.yaml: "), "{why}");
+    let stderr = text(&output.stderr);
+    assert!(output.status.code() == Some(1) && stderr.contains("cannot write node.yaml: "), "{stderr}");
     assert_eq!(fs::read_dir(dir.path()).expect("readable").count(), 0);
 }
 
 #[test]
-fn certificate_files_that_a_start_could_not_use_are_mistakes() {
+fn unusable_certificate_files_are_validation_errors() {
     let dir = directory();
     let run = |line: &str| {
         let output = p2pctl(dir.path()).args(line.split(' ')).output().expect("ran");
         (output.status.code(), text(&output.stdout) + &text(&output.stderr))
     };
-    let (code, told) = run("config validate --file node.yaml");
-    assert!(code == Some(0) && told.contains("note: node worker-7 has no certificate"), "{told}");
+    let (code, printed) = run("config validate --file node.yaml");
+    assert!(code == Some(0) && printed.contains("note: node worker-7 has no certificate"), "{printed}");
     run("certs generate --out certs --node worker-7");
     run("config set ssl_cert_file certs/worker-7_cert.pem --file node.yaml");
     run("config set ssl_key_file certs/worker-7_key.pem --file node.yaml");
@@ -176,15 +176,15 @@ fn certificate_files_that_a_start_could_not_use_are_mistakes() {
     assert_eq!(run("config validate --file node.yaml"), (Some(0), valid.to_owned()));
 
     run("config set ssl_ca_cert_file gone.pem --file node.yaml");
-    let (code, told) = run("config validate --file node.yaml");
+    let (code, printed) = run("config validate --file node.yaml");
     assert!(
-        code == Some(1) && told.contains("ssl_ca_cert_file names gone.pem, which does not exist"),
-        "{told}"
+        code == Some(1) && printed.contains("ssl_ca_cert_file names gone.pem, which does not exist"),
+        "{printed}"
     );
     run("certs generate --out other --node worker-7");
     run("config set ssl_ca_cert_file other/ca_cert.pem --file node.yaml");
-    let (code, told) = run("config validate --file node.yaml");
-    assert!(code == Some(1) && told.contains("other/ca_cert.pem"), "{told}");
+    let (code, printed) = run("config validate --file node.yaml");
+    assert!(code == Some(1) && printed.contains("other/ca_cert.pem"), "{printed}");
 }
 
 #[test]
@@ -220,19 +220,19 @@ fn the_environment_names_the_file() {
 }
 
 #[test]
-fn what_scripts_read_on_stderr_is_one_object_after_another() {
+fn structured_stderr_is_a_sequence_of_objects() {
     let dir = directory();
     fs::write(dir.path().join("node.yaml"), format!("{FILE}prot: 1\n")).expect("ours");
-    let told = |port: &str, format: &str| {
+    let validate = |port: &str, format: &str| {
         let set = ["config", "set", "port", port, "--reload", "--file", "node.yaml", "-o", format];
         let output = p2pctl(dir.path()).args(["--endpoint", "http://127.0.0.1:1"]).args(set).output();
         let output = output.expect("p2pctl runs");
         assert_eq!(output.status.code(), Some(5), "nobody listens there: {}", text(&output.stderr));
         text(&output.stderr)
     };
-    let json = told("9001", "json");
+    let json = validate("9001", "json");
     let json = serde_json::Deserializer::from_str(&json).into_iter::<Value>();
-    let yaml = told("9002", "yaml");
+    let yaml = validate("9002", "yaml");
     let yaml = serde_yaml::Deserializer::from_str(&yaml).map(Value::deserialize);
     for (format, objects) in [
         ("json", json.map(|object| object.expect("JSON")).collect::<Vec<_>>()),
@@ -246,7 +246,7 @@ fn what_scripts_read_on_stderr_is_one_object_after_another() {
 }
 
 #[test]
-fn a_file_keeps_its_mode_its_link_and_its_place() {
+fn a_file_keeps_its_mode_its_link_and_its_location() {
     let dir = directory();
     let file = dir.path().join("node.yaml");
     fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).expect("ours");
@@ -265,9 +265,9 @@ fn a_file_keeps_its_mode_its_link_and_its_place() {
 
     fs::set_permissions(&file, fs::Permissions::from_mode(0o440)).expect("ours");
     let refused = set("9002");
-    let why = text(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(1), "{why}");
-    assert!(why.contains("link.yaml is read-only. `chmod u+w` makes it writable"), "{why}");
+    let stderr = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("link.yaml is read-only. `chmod u+w` makes it writable"), "{stderr}");
     assert!(read(dir.path(), "node.yaml").contains("port: 9001"));
     let left: Vec<_> =
         fs::read_dir(dir.path()).expect("readable").flatten().map(|entry| entry.file_name()).collect();

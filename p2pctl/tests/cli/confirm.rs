@@ -3,9 +3,9 @@
 use crate::support::{Dev, screen::Screen, text};
 
 #[test]
-fn a_node_is_evicted_only_by_who_says_yes() {
+fn a_node_is_evicted_only_after_confirmation() {
     let dev = Dev::start();
-    let answered = |key: &str, code: i32| {
+    let confirm_with = |key: &str, code: i32| {
         let mut screen =
             Screen::open(&mut dev.worker_command(true, &["cluster", "evict", "worker-9", "--unknown"]));
         screen.wait_for("Evict worker-9, with all that it has signed, until it is readmitted? [y/N] ");
@@ -14,9 +14,9 @@ fn a_node_is_evicted_only_by_who_says_yes() {
     };
     let evicted = || text(&dev.at_worker(true, &["token", "revocations"]).stdout).contains("worker-9");
     for no in ["n\n", "\n", "yep\n"] {
-        assert!(answered(no, 1).contains("error: nothing was done"));
+        assert!(confirm_with(no, 1).contains("error: nothing was done"));
     }
     assert!(!evicted());
-    assert!(answered("y\n", 0).contains("evicted worker-9: enforced on 2 of 2 nodes"));
+    assert!(confirm_with("y\n", 0).contains("evicted worker-9: enforced on 2 of 2 nodes"));
     assert!(evicted());
 }

@@ -200,13 +200,13 @@ fn a_port_warns_at_its_start_if_it_cannot_reach_its_service() {
     assert!(dev.at_worker(true, &["policy", "default", "deny"]).status.success());
     let connect = ["services", "connect", "db.orders", "--listen", "127.0.0.1:0"];
     let with_token = dev.worker_command(false, &[&["--token", token.trim()], &connect[..]].concat());
-    for (mut command, why) in [(with_token, "scope"), (dev.worker_command(true, &connect), "policy")] {
+    for (mut command, reason) in [(with_token, "scope"), (dev.worker_command(true, &connect), "policy")] {
         let mut port = Port(command.stderr(Stdio::piped()).spawn().expect("started"), String::new());
         let mut lines = BufReader::new(port.0.stderr.take().expect("piped")).lines().map_while(Result::ok);
         let listening = lines.next().expect("a line");
         let warning = lines.next().expect("a line");
         assert!(
-            warning.starts_with("warning: connections will be refused") && warning.contains(why),
+            warning.starts_with("warning: connections will be refused") && warning.contains(reason),
             "{warning}"
         );
         TcpStream::connect(listening.split(' ').nth(2).expect("an address")).expect("it still listens");

@@ -16,7 +16,7 @@ use std::{
 #[test]
 fn contexts_are_written_chosen_and_never_replaced_in_silence() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut shown = session(
+    let mut transcript = session(
         dir.path(),
         &[
             "context list",
@@ -42,9 +42,9 @@ fn contexts_are_written_chosen_and_never_replaced_in_silence() {
         ],
     );
     fs::remove_file(dir.path().join("bank/admin_cert.pem")).expect("made");
-    shown.push_str(&session(dir.path(), &["cluster nodes"]));
+    transcript.push_str(&session(dir.path(), &["cluster nodes"]));
     let removal = ["context remove bank", "context remove bank -o json", "context list"];
-    shown.push_str(&session(dir.path(), &removal));
+    transcript.push_str(&session(dir.path(), &removal));
     // Column widths depend on the directory.
     let line = |line: &str| match line.contains("DIR/") && !line.contains('"') {
         true => {
@@ -52,8 +52,8 @@ fn contexts_are_written_chosen_and_never_replaced_in_silence() {
         }
         false => line.to_owned(),
     };
-    let shown: Vec<String> = shown.lines().map(line).collect();
-    assert_golden("contexts", &(shown.join("\n") + "\n"));
+    let transcript: Vec<String> = transcript.lines().map(line).collect();
+    assert_golden("contexts", &(transcript.join("\n") + "\n"));
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn add_saves_the_given_files_and_no_token() {
     fs::write(dir.path().join("dana.token"), "a.b.c\n").expect("written");
     let add = "context add dana --endpoint 10.0.0.1:8001 --ca shop/ca_cert.pem";
     session(dir.path(), &["certs generate --out shop --cluster-id shop"]);
-    let shown = session(
+    let transcript = session(
         dir.path(),
         &[
             "context add dana --ca shop/ca_cert.pem",
@@ -81,7 +81,7 @@ fn add_saves_the_given_files_and_no_token() {
             "context add local --endpoint unix:/run/p2p/node.sock -o json",
         ],
     );
-    assert_golden("contexts_add", &shown);
+    assert_golden("contexts_add", &transcript);
     assert!(
         !fs::read_to_string(dir.path().join(".config/p2pctl/config.yaml")).expect("saved").contains("a.b.c")
     );
@@ -99,11 +99,12 @@ fn a_new_cluster_does_not_take_the_context_of_another_with_its_name() {
         (contexts, text(&output.stderr))
     };
     let (before, _) = generate(&["--out", "old", "--endpoint", "10.0.0.5:8001"]);
-    let (after, told) = generate(&["--out", "new", "--endpoint", "10.0.0.6:8001"]);
+    let (after, printed) = generate(&["--out", "new", "--endpoint", "10.0.0.6:8001"]);
     assert_eq!(after, before);
     assert!(
-        told.contains("Context shop was left unchanged") && told.contains("--endpoint 10.0.0.6:8001 --ca "),
-        "{told}"
+        printed.contains("Context shop was left unchanged")
+            && printed.contains("--endpoint 10.0.0.6:8001 --ca "),
+        "{printed}"
     );
     let (renewed, _) = generate(&["--out", "old", "--node", "b", "--endpoint", "10.0.0.7:8001"]);
     assert!(renewed.contains("10.0.0.7:8001"), "its own cluster renews it: {renewed}");
@@ -135,18 +136,19 @@ fn a_context_that_is_saved_while_another_one_is_chosen_is_not_lost() {
 }
 
 #[test]
-fn a_file_that_holds_no_contexts_is_named_and_left_alone() {
+fn a_file_that_holds_no_contexts_is_named_and_left_unchanged() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join(".config/p2pctl/config.yaml");
     fs::create_dir_all(file.parent().expect("a directory")).expect("made");
     fs::write(&file, "contexts: 5\n").expect("written");
-    let shown = session(dir.path(), &["context list", "cluster nodes", "certs generate", "config get prot"]);
-    assert_golden("contexts_broken", &shown);
+    let transcript =
+        session(dir.path(), &["context list", "cluster nodes", "certs generate", "config get prot"]);
+    assert_golden("contexts_broken", &transcript);
     assert_eq!(fs::read_to_string(&file).expect("there"), "contexts: 5\n");
 }
 
 #[test]
-fn what_a_context_says_holds_where_no_flag_and_no_variable_does() {
+fn a_context_applies_unless_a_flag_or_variable_overrides_it() {
     let dev = Dev::start();
     let dir = dev.directory.path();
     let run = |dir: &Path, args: &[&str]| {

@@ -1,4 +1,4 @@
-//! Safe defaults for credentials: none is empty, nameless, or saved for all to read.
+//! Safe defaults for credentials: no credential is empty, nameless, or saved for all to read.
 
 use crate::support::{Dev, p2pctl, text};
 use std::{
@@ -63,10 +63,10 @@ fn a_file_that_gets_a_secret_is_closed_to_others() {
         r#"rpc call p2p.v1.AuthService/IssueToken {"subject":"a","scope":["a.*"]}"#,
         "config get services --file node.yaml",
     ] {
-        let (mode, said) = saved(home, line, 0o666);
-        assert!(mode == 0o660 && said.contains("from 0666 to 0660"), "{line}: {mode:o}, {said}");
-        let (mode, said) = saved(home, line, 0o600);
-        assert!(mode == 0o600 && !said.contains("the mode"), "{line}: {mode:o}, {said}");
+        let (mode, output) = saved(home, line, 0o666);
+        assert!(mode == 0o660 && output.contains("from 0666 to 0660"), "{line}: {mode:o}, {output}");
+        let (mode, output) = saved(home, line, 0o600);
+        assert!(mode == 0o600 && !output.contains("the mode"), "{line}: {mode:o}, {output}");
     }
     for line in ["cluster nodes", "config get port --file node.yaml"] {
         assert_eq!(saved(home, line, 0o644).0, 0o644, "{line}");

@@ -40,8 +40,8 @@ fn enable_waits_for_the_new_process_and_for_other_nodes() {
         exits(0, &services(&dev, &format!("enable {target} --wait 0")));
 
         process = TcpListener::bind(address).expect("a port");
-        let notes = exits(0, &services(&dev, &format!("enable {target}")));
-        assert!(!notes.contains("warning") && !notes.contains("could not"), "{notes}");
+        let stderr = exits(0, &services(&dev, &format!("enable {target}")));
+        assert!(!stderr.contains("warning") && !stderr.contains("could not"), "{stderr}");
         let mut at_coordinator = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
         let list = at_coordinator.args(["services", "list", "-o", "json"]).output().expect("ran");
         let list: Value = serde_json::from_slice(&list.stdout).expect("JSON");
@@ -54,8 +54,8 @@ fn drain_warns_only_of_the_last_healthy_instance() {
     let dev = Dev::start();
     let _processes = ["blue", "green"].map(|name| register(&dev, name, p2p_testkit::reserve_address()));
     for (instance, is_last) in [("blue", false), ("green", true)] {
-        let notes = exits(0, &services(&dev, &format!("drain db.main --instance {instance} --wait 0")));
-        assert_eq!(notes.contains("last healthy instance"), is_last, "{notes}");
+        let stderr = exits(0, &services(&dev, &format!("drain db.main --instance {instance} --wait 0")));
+        assert_eq!(stderr.contains("last healthy instance"), is_last, "{stderr}");
     }
 }
 

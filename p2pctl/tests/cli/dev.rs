@@ -58,8 +58,8 @@ fn the_next_cluster_replaces_dev_as_the_current_context_and_errors_name_it() {
     );
     assert_eq!(support::text(&run("context current").stdout), "shop\n");
     // The node at that address has another CA.
-    let said = support::text(&run("cluster nodes").stderr);
-    assert!(said.contains("You are using the context shop"), "{said}");
+    let output = support::text(&run("cluster nodes").stderr);
+    assert!(output.contains("You are using the context shop"), "{output}");
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn back_up(node: &Node) {
 fn doctor_finds_certificates_that_end_soon_and_ends_with_six() {
     let mut node = Node::new(60);
     back_up(&node);
-    // No node answers, but the files are checked anyway.
+    // No node responds, but the files are checked anyway.
     let output = node.p2pctl(&["doctor", "--expires-within", "90d"]);
     assert_eq!(output.status.code(), Some(6), "{}", text(&output.stderr));
     assert!(text(&output.stdout).contains("ca_cert.pem"), "{}", text(&output.stdout));
@@ -70,7 +70,7 @@ fn an_admin_with_a_new_certificate_has_no_findings() {
 }
 
 #[test]
-fn what_a_node_finds_at_itself_is_told_with_what_mends_it() {
+fn local_findings_are_reported_with_their_fixes() {
     let mut node = Node::new(3650);
     node.start(&[]);
     let never_backed_up = session(node.path(), &["doctor"]);
@@ -106,23 +106,23 @@ fn what_a_node_finds_at_itself_is_told_with_what_mends_it() {
     fs::write(file("node.yaml"), &yaml).expect("written");
     let mended = session(node.path(), &["config reload", "doctor"]);
 
-    let told = [never_backed_up, sound, much, wrong, mended].concat();
+    let transcript = [never_backed_up, sound, much, wrong, mended].concat();
     // The limit of open files depends on the user that runs the tests.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.expect("a limit");
-    let told = node.steady(&told).replace(&format!("have {limit} files"), "have LIMIT files");
-    let told =
-        told.replace(&format!("connections_max {} --reload", limit / 2), "connections_max HALF --reload");
-    assert_golden("doctor", &told);
+    let transcript = node.steady(&transcript).replace(&format!("have {limit} files"), "have LIMIT files");
+    let transcript = transcript
+        .replace(&format!("connections_max {} --reload", limit / 2), "connections_max HALF --reload");
+    assert_golden("doctor", &transcript);
 }
 
 #[test]
-fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
+fn unreachable_peers_are_reported_as_the_nodes_see_them() {
     let dev = Dev::with(2, &[("P2PNODE_CONNECTIONS_MAX", "100"), ("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
     let doctor = || dev.at_worker(true, &["doctor", "-o", "json"]);
     let checks = |items: &[Value]| -> Vec<String> {
         items.iter().map(|item| format!("{} {}", item["subject"], item["check"]).replace('"', "")).collect()
     };
-    // Without its mark, the CA counts as one to keep.
+    // Without its mark, the CA is treated as permanent.
     std::fs::remove_file(dev.directory.path().join("dev/certs/ca_disposable")).expect("made by dev");
     assert_eq!(checks(&findings(&doctor())), ["coordinator-1 ca_backup"]);
 
@@ -135,21 +135,22 @@ fn who_cannot_reach_whom_is_told_as_the_nodes_see_it() {
     kill_process(id, Signal::CONT).expect("a process of ours");
     let about_it: Vec<_> = items.iter().filter(|item| item["subject"] == "worker-2").collect();
     let [finding] = about_it[..] else { panic!("a silent node is listed once: {about_it:?}") };
-    let what = finding["what"].as_str().expect("text");
+    let description = finding["what"].as_str().expect("text");
     assert!(
-        what.contains("none of the examined nodes (coordinator-1, worker-1) can reach it at 127.0.0.1:"),
-        "{what}"
+        description
+            .contains("none of the examined nodes (coordinator-1, worker-1) can reach it at 127.0.0.1:"),
+        "{description}"
     );
 
     // Without an admin's certificate, the caller learns what members may know, and that this is not everything.
-    let shown = |name: &str| dev.directory.path().join("dev/certs").join(name);
+    let cert_path = |name: &str| dev.directory.path().join("dev/certs").join(name);
     let mut worker = dev.worker_command(false, &["doctor"]);
-    worker.arg("--cert").arg(shown("worker-1_cert.pem")).arg("--key").arg(shown("worker-1_key.pem"));
+    worker.arg("--cert").arg(cert_path("worker-1_cert.pem")).arg("--key").arg(cert_path("worker-1_key.pem"));
     let worker = worker.output().expect("ran");
-    let note = text(&worker.stdout);
-    assert!(note.contains("coordinator-1") && note.contains("was refused: "), "{note}");
-    assert!(note.contains("p2pctl token issue --view"), "{note}");
-    assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {note}");
+    let printed = text(&worker.stdout);
+    assert!(printed.contains("coordinator-1") && printed.contains("was refused: "), "{printed}");
+    assert!(printed.contains("p2pctl token issue --view"), "{printed}");
+    assert_eq!(worker.status.code(), Some(6), "that all is well is not known: {printed}");
     assert!(text(&worker.stdout).contains("no node could be examined"), "{}", text(&worker.stdout));
 }
 
@@ -167,9 +168,9 @@ fn addresses_that_lead_to_no_coordinator_are_reported_with_those_that_do() {
             return None;
         }
         let items = findings(&doctor);
-        let found = items.iter().find(|item| item["check"] == "coordinator_addresses")?;
-        assert_eq!(found["subject"], "worker-1");
-        Some(found["fix"].as_str().unwrap().split('\'').nth(1).unwrap().to_owned())
+        let finding = items.iter().find(|item| item["check"] == "coordinator_addresses")?;
+        assert_eq!(finding["subject"], "worker-1");
+        Some(finding["fix"].as_str().unwrap().split('\'').nth(1).unwrap().to_owned())
     };
     let nodes = dev.at_worker(true, &["cluster", "nodes", "-o", "json"]);
     let nodes: Value = serde_json::from_slice(&nodes.stdout).unwrap();

@@ -14,7 +14,7 @@ fn refusing() -> String {
     format!("127.0.0.1:{}", p2p_testkit::reserve_port())
 }
 
-/// An address at which nothing answers, as long as its listener exists.
+/// An address at which nothing responds, as long as its listener exists.
 fn silent() -> (String, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     (listener.local_addr().expect("an address").to_string(), listener)
@@ -45,13 +45,13 @@ fn commands_work_through_the_next_endpoint_and_name_it() {
     let (silent, _listener) = silent();
     for first in [refusing(), silent] {
         for verb in ["cluster nodes", "metrics", "cluster join-token list"] {
-            let (code, _, notes) = run(admin(&dev, &[&first, &coordinator]).args(verb.split(' ')));
-            assert_eq!(code, Some(0), "{verb}: {notes}");
-            assert!(notes.contains(&format!("using {coordinator} instead of {first}")), "{verb}: {notes}");
+            let (code, _, stderr) = run(admin(&dev, &[&first, &coordinator]).args(verb.split(' ')));
+            assert_eq!(code, Some(0), "{verb}: {stderr}");
+            assert!(stderr.contains(&format!("using {coordinator} instead of {first}")), "{verb}: {stderr}");
         }
     }
-    let (code, _, notes) = run(admin(&dev, &[&coordinator, &refusing()]).args(["cluster", "nodes"]));
-    assert!(code == Some(0) && !notes.contains("instead of"), "{notes}");
+    let (code, _, stderr) = run(admin(&dev, &[&coordinator, &refusing()]).args(["cluster", "nodes"]));
+    assert!(code == Some(0) && !stderr.contains("instead of"), "{stderr}");
 
     let (first, (second, _listener)) = (refusing(), self::silent());
     let (code, _, error) = run(admin(&dev, &[&first, &second]).args(["--timeout", "1s", "cluster", "nodes"]));
@@ -63,17 +63,17 @@ fn commands_work_through_the_next_endpoint_and_name_it() {
 fn a_token_that_may_write_goes_only_to_a_coordinator() {
     let dev = Dev::start();
     let (coordinator, worker) = nodes(&dev);
-    let (code, token, notes) =
+    let (code, token, stderr) =
         run(admin(&dev, &[&coordinator]).args(["token", "issue", "--subject", "ci", "--policy"]));
-    assert_eq!(code, Some(0), "{notes}");
+    assert_eq!(code, Some(0), "{stderr}");
     let history = |endpoints: &[&str]| {
         let mut command = admin(&dev, endpoints);
         command.env_remove("P2PCTL_CERT").env_remove("P2PCTL_KEY").env("P2PCTL_TOKEN", token.trim());
         run(command.args(["policy", "history"]))
     };
 
-    let (code, _, notes) = history(&[&worker, &coordinator]);
-    assert!(code == Some(0) && notes.contains(&format!("using {coordinator}")), "{notes}");
+    let (code, _, stderr) = history(&[&worker, &coordinator]);
+    assert!(code == Some(0) && stderr.contains(&format!("using {coordinator}")), "{stderr}");
 
     let down = refusing();
     let (code, _, error) = history(&[&down, &worker]);
@@ -90,12 +90,12 @@ fn a_context_keeps_its_first_endpoint_where_earlier_releases_read_it() {
     let dev = Dev::start();
     let (down, (coordinator, _)) = (refusing(), nodes(&dev));
     let add = ["context", "add", "two", "--endpoint", &down, "--endpoint", &coordinator];
-    let (code, _, notes) = run(admin(&dev, &[&coordinator]).args(add));
-    assert_eq!(code, Some(0), "{notes}");
+    let (code, _, stderr) = run(admin(&dev, &[&coordinator]).args(add));
+    assert_eq!(code, Some(0), "{stderr}");
     let plain = |line: &str| run(p2pctl(dev.directory.path()).args(line.split(' ')));
 
-    let (code, _, notes) = plain("--context two cluster nodes");
-    assert!(code == Some(0) && notes.contains(&format!("using {coordinator}")), "{notes}");
+    let (code, _, stderr) = plain("--context two cluster nodes");
+    assert!(code == Some(0) && stderr.contains(&format!("using {coordinator}")), "{stderr}");
     let (_, table, _) = plain("context list");
     assert!(table.contains(&format!("{down},{coordinator}")), "{table}");
 
@@ -120,8 +120,8 @@ fn services_connect_moves_to_the_next_endpoint_when_its_node_dies() {
         }
     });
     let register = ["services", "register", "db.orders", "--upstream", &upstream, "--health", "none"];
-    let (code, _, notes) = run(admin(&dev, &[&coordinator]).args(register));
-    assert_eq!(code, Some(0), "{notes}");
+    let (code, _, stderr) = run(admin(&dev, &[&coordinator]).args(register));
+    assert_eq!(code, Some(0), "{stderr}");
     let info = dev.at_worker(true, &["rpc", "call", "p2p.v1.SystemService/GetInfo", "--node", "worker-1"]);
     let info: Value = serde_json::from_slice(&info.stdout).expect("JSON");
     let pid = i32::try_from(info["pid"].as_i64().expect("a number")).expect("a process id");

@@ -30,7 +30,7 @@ fn completions_know_every_verb_and_flag() {
 }
 
 #[test]
-fn manual_pages_say_what_help_says() {
+fn manual_pages_match_the_help() {
     let dir = tempfile::tempdir().expect("a directory");
     let (code, page, errors) = run(dir.path(), &["man"]);
     assert_eq!(code, Some(0), "{errors}");
@@ -49,7 +49,7 @@ fn manual_pages_say_what_help_says() {
 }
 
 #[test]
-fn the_version_says_from_what_it_was_built() {
+fn the_version_names_the_source_of_the_build() {
     let dir = tempfile::tempdir().expect("a directory");
     let (code, long, _) = run(dir.path(), &["--version"]);
     let lines: Vec<&str> = long.lines().collect();
@@ -64,7 +64,7 @@ fn the_version_says_from_what_it_was_built() {
 #[test]
 fn errors_begin_with_a_small_letter() {
     let mut folders = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
-    let (mut begun, mut seen) = (Vec::new(), 0);
+    let (mut capitalized, mut checked) = (Vec::new(), 0);
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).expect("sources").map(|entry| entry.expect("readable").path()) {
             if entry.is_dir() {
@@ -81,19 +81,23 @@ fn errors_begin_with_a_small_letter() {
                 let mut letters = text.chars();
                 let capital = letters.next().is_some_and(char::is_uppercase)
                     && letters.next().is_some_and(char::is_lowercase);
-                seen += 1;
+                checked += 1;
                 // Hints are separate sentences.
                 if capital && !before.contains(".hint") && !before.contains([';', '}', ',']) {
-                    begun.push(format!("{}: {}", entry.display(), text.lines().next().unwrap_or_default()));
+                    capitalized.push(format!(
+                        "{}: {}",
+                        entry.display(),
+                        text.lines().next().unwrap_or_default()
+                    ));
                 }
             }
         }
     }
-    assert!(seen > 60 && begun.is_empty(), "{seen} errors, with a capital: {begun:#?}");
+    assert!(checked > 60 && capitalized.is_empty(), "{checked} errors, with a capital: {capitalized:#?}");
 }
 
 #[test]
-fn a_deploy_without_the_separator_is_told_where_to_put_it() {
+fn a_deploy_without_the_separator_explains_where_to_put_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let (code, _, error) = run(dir.path(), &["services", "deploy", "api", "systemctl", "restart", "api"]);
     assert_eq!(code, Some(2));
@@ -135,7 +139,7 @@ fn a_name_that_is_nearly_right_gets_the_right_one() {
 }
 
 #[test]
-fn the_help_of_a_verb_is_of_that_verb_and_says_where_the_global_options_are() {
+fn the_help_of_a_verb_covers_that_verb_and_points_to_the_global_options() {
     let dir = tempfile::tempdir().expect("a directory");
     let explains = |words: &[&str]| {
         let (_, help, _) = run(dir.path(), words);
@@ -180,7 +184,7 @@ fn an_empty_variable_is_not_set_unless_it_is_a_credential() {
 }
 
 #[test]
-fn where_a_verb_is_missing_help_is_shown_whatever_is_exported() {
+fn a_missing_verb_prints_help_regardless_of_the_environment() {
     let dir = tempfile::tempdir().expect("a directory");
     // Line breaks may differ when a variable has a value.
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -188,8 +192,8 @@ fn where_a_verb_is_missing_help_is_shown_whatever_is_exported() {
         let (code, data, help) = run(dir.path(), group);
         assert!(code == Some(2) && data.is_empty() && help.contains("Usage: p2pctl"), "{group:?}: {help}");
         let exported = p2pctl(dir.path()).args(group).env("P2PCTL_CA", "x").output().expect("ran");
-        let shown = text(&exported.stderr).replace("P2PCTL_CA=x", "P2PCTL_CA=");
-        assert_eq!((exported.status.code(), words(&shown)), (code, words(&help)), "{group:?}");
+        let output = text(&exported.stderr).replace("P2PCTL_CA=x", "P2PCTL_CA=");
+        assert_eq!((exported.status.code(), words(&output)), (code, words(&help)), "{group:?}");
     }
 }
 
@@ -202,16 +206,16 @@ fn colours_are_for_terminals_and_for_who_wants_them() {
     let at_terminal = |environment: &[(&str, &str)]| {
         Screen::open(p2pctl(dir.path()).args(inspect).envs(environment.iter().copied())).ends(0)
     };
-    let shown = at_terminal(&[]);
-    assert!(shown.contains("\u{1b}[2mHOLDER"), "{shown:?}");
+    let output = at_terminal(&[]);
+    assert!(output.contains("\u{1b}[2mHOLDER"), "{output:?}");
     for plain in [("NO_COLOR", "1"), ("TERM", "dumb")] {
-        let shown = at_terminal(&[plain]);
-        assert!(shown.contains("HOLDER") && !shown.contains("\u{1b}["), "{plain:?}: {shown:?}");
+        let output = at_terminal(&[plain]);
+        assert!(output.contains("HOLDER") && !output.contains("\u{1b}["), "{plain:?}: {output:?}");
     }
 }
 
 #[test]
-fn whoever_waits_is_told_what_for_and_as_long_as_they_say() {
+fn a_waiting_command_names_its_target_and_respects_the_timeout() {
     let dir = tempfile::tempdir().expect("a directory");
     // It accepts connections and stays silent.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -241,9 +245,9 @@ fn whoever_waits_is_told_what_for_and_as_long_as_they_say() {
     ];
     let running = verbs.map(run);
     for (verb, screen) in running {
-        let shown = screen.ends(8);
-        let told = |words: [&str; 2]| words.iter().any(|words| shown.contains(words));
-        assert!(told(["| waiting for ", "| the node reads "]), "{verb}: {shown:?}");
-        assert!(told(["did not answer within 1s", "no answer in time"]), "{verb}: {shown:?}");
+        let output = screen.ends(8);
+        let prints_either = |words: [&str; 2]| words.iter().any(|words| output.contains(words));
+        assert!(prints_either(["| waiting for ", "| the node reads "]), "{verb}: {output:?}");
+        assert!(prints_either(["did not answer within 1s", "no answer in time"]), "{verb}: {output:?}");
     }
 }

@@ -52,7 +52,7 @@ fn a_new_cluster_has_its_files_where_the_unit_reads_them() {
     let before = host.contents();
     let dry = session(host.path(), &[&format!("{init} --dry-run")]);
     assert_eq!(host.contents(), before, "a dry run changes nothing");
-    let made = session(host.path(), &[init]);
+    let transcript = session(host.path(), &[init]);
     let before = host.contents();
     let again = session(
         host.path(),
@@ -67,7 +67,7 @@ fn a_new_cluster_has_its_files_where_the_unit_reads_them() {
         ],
     );
     assert_eq!(host.contents(), before, "a second run changes nothing");
-    assert_golden("host_init", &(dry + &made + &again));
+    assert_golden("host_init", &(dry + &transcript + &again));
 }
 
 #[test]
@@ -75,12 +75,12 @@ fn a_token_that_does_not_hold_is_refused_before_anything_is_changed() {
     let (c, host) = (Host::coordinator(), Host::new());
     let join = format!("join @token --root host --node w-1 --port {}", host.port);
     let before = host.contents();
-    let refused = |token: &str, code: i32, why: &str| {
+    let refused = |token: &str, code: i32, reason: &str| {
         fs::write(host.path().join("token"), token).expect("written");
-        let said = host.fails(&join, code);
-        assert!(said.contains(why), "{said}");
-        assert!(token.is_empty() || !said.contains(token), "the token is repeated: {said}");
-        assert_eq!(host.contents(), before, "{why}");
+        let stderr = host.fails(&join, code);
+        assert!(stderr.contains(reason), "{stderr}");
+        assert!(token.is_empty() || !stderr.contains(token), "the token is repeated: {stderr}");
+        assert_eq!(host.contents(), before, "{reason}");
     };
     refused("", 2, "not a join token: it does not start with p2pjoin1.");
     refused("p2pjoin1.nonsense", 2, "it is damaged or cut short");
@@ -96,7 +96,7 @@ fn a_token_that_does_not_hold_is_refused_before_anything_is_changed() {
 }
 
 #[test]
-fn each_leg_to_the_coordinator_that_breaks_is_named() {
+fn each_failing_step_of_connecting_to_the_coordinator_is_named() {
     let (c, other, host) = (Host::coordinator(), Host::coordinator(), Host::new());
     c.token_for(&host, "--node w-1");
     let token = fs::read_to_string(host.path().join("token")).expect("a token");
@@ -104,7 +104,7 @@ fn each_leg_to_the_coordinator_that_breaks_is_named() {
     let (closed, silent) = (Host::new(), TcpListener::bind("127.0.0.1:0").expect("binds"));
     let silent_port = silent.local_addr().expect("bound").port();
     let before = host.contents();
-    for (address, code, why) in [
+    for (address, code, reason) in [
         ("c.invalid:8001".to_owned(), 5, "the coordinator's name c.invalid does not resolve on this host"),
         (format!("127.0.0.1:{}", closed.port), 5, "refuses connections. Is it running?"),
         (format!("127.0.0.1:{silent_port}"), 8, "Likely causes are a wrong MTU"),
@@ -114,9 +114,9 @@ fn each_leg_to_the_coordinator_that_breaks_is_named() {
         fs::write(host.path().join("token"), token.to_text()).expect("written");
         // Only the silent address may run into the timeout.
         let timeout = if code == 8 { "1s" } else { "20s" };
-        let said =
+        let output =
             host.fails(&format!("join @token --timeout {timeout} --root host --port {}", host.port), code);
-        assert!(said.contains(why) && said.contains("Nothing was changed"), "{said}");
+        assert!(output.contains(reason) && output.contains("Nothing was changed"), "{output}");
     }
     assert_eq!(host.contents(), before);
 
@@ -128,24 +128,24 @@ fn each_leg_to_the_coordinator_that_breaks_is_named() {
 }
 
 #[test]
-fn a_port_that_is_taken_or_not_reached_is_told_and_the_token_stays_good() {
+fn a_taken_or_unreachable_port_is_reported_and_the_token_stays_valid() {
     let (c, host) = (Host::coordinator(), Host::new());
     c.token_for(&host, "--node w-1");
     let taken = TcpListener::bind("127.0.0.1:0").expect("binds");
     let port = taken.local_addr().expect("bound").port();
-    let said = host.fails(&format!("join @token --root host --port {port}"), 1);
-    assert!(said.contains(&format!("port {port} is in use by another process")), "{said}");
+    let output = host.fails(&format!("join @token --root host --port {port}"), 1);
+    assert!(output.contains(&format!("port {port} is in use by another process")), "{output}");
 
     let join = format!("join @token --root host --port {}", host.port);
     // Nobody listens on the advertised port.
-    let said = host.fails(&format!("{join} --advertise 127.0.0.1:1"), 1);
-    assert!(said.contains("the coordinator cannot reach this node at 127.0.0.1:1"), "{said}");
-    assert!(said.contains("The join token can still be used"), "{said}");
+    let output = host.fails(&format!("{join} --advertise 127.0.0.1:1"), 1);
+    assert!(output.contains("the coordinator cannot reach this node at 127.0.0.1:1"), "{output}");
+    assert!(output.contains("The join token can still be used"), "{output}");
     host.works(&join);
     let again = Host::new();
     fs::copy(host.path().join("token"), again.path().join("token")).expect("copied");
-    let said = again.fails(&format!("join @token --root host --port {}", again.port), 4);
-    assert!(said.contains("refused: the join token is not valid"), "{said}");
+    let output = again.fails(&format!("join @token --root host --port {}", again.port), 4);
+    assert!(output.contains("refused: the join token is not valid"), "{output}");
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn a_join_token_that_was_revoked_lets_nobody_in_any_more() {
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
     let id = list["items"][0]["id"].as_str().expect("an id");
     assert_eq!(c.works(&c.as_admin(&format!("cluster join-token revoke {id}"))), format!("revoked {id}\n"));
-    let said = second.fails(&format!("join @token --root host --node w-2 --port {}", second.port), 4);
-    assert!(said.contains("refused: the join token is not valid"), "{said}");
+    let output = second.fails(&format!("join @token --root host --node w-2 --port {}", second.port), 4);
+    assert!(output.contains("refused: the join token is not valid"), "{output}");
 }
 
 #[test]
@@ -190,8 +190,8 @@ fn a_host_that_is_something_already_does_not_become_something_else() {
     c.token_for(&w, "--node w-1");
     let join = format!("join @token --root host --node w-1 --port {}", w.port);
     w.works(&join);
-    let said = w.fails("init --root host", 1);
-    assert!(said.contains("this host is already a worker"), "{said}");
+    let output = w.fails("init --root host", 1);
+    assert!(output.contains("this host is already a worker"), "{output}");
 
     let mut other = Host::new();
     other.works(&format!(
@@ -200,8 +200,8 @@ fn a_host_that_is_something_already_does_not_become_something_else() {
     ));
     other.start("o-1");
     other.token_for(&w, "--node w-1");
-    let said = w.fails(&join, 1);
-    assert!(said.contains("already belongs to cluster shop, but the join token is for other"), "{said}");
+    let output = w.fails(&join, 1);
+    assert!(output.contains("already belongs to cluster shop, but the join token is for other"), "{output}");
     // The token is not needed any more, so that it may be gone.
     fs::remove_file(w.path().join("token")).expect("there");
     assert!(w.works(&join).contains("unchanged: w-1 is a worker of cluster shop"));
@@ -216,11 +216,11 @@ fn no_advice_deletes_the_ca_without_a_warning() {
         ("--node c-1", "create a token for another name"),
     ] {
         c.token_for(&c, flags);
-        let said = c.fails("join @token --root host", 1);
-        assert!(said.contains(advice) && !said.contains("--purge"), "{said}");
+        let output = c.fails("join @token --root host", 1);
+        assert!(output.contains(advice) && !output.contains("--purge"), "{output}");
     }
-    let said = c.fails("init --root host --cluster-id other", 1);
-    assert!(said.contains("--purge") && said.contains("the cluster's CA"), "{said}");
+    let output = c.fails("init --root host --cluster-id other", 1);
+    assert!(output.contains("--purge") && output.contains("the cluster's CA"), "{output}");
 }
 
 #[test]
@@ -283,8 +283,8 @@ fn join_finds_an_eviction_with_a_token_from_before_a_rotation() {
     let c = Host::coordinator();
     let (w, join) = member(&c, "worker", "w-1");
     rotate_ca(&c, "");
-    let said = w.fails(&join, 0);
-    assert!(!said.contains("cannot check"), "{said}");
+    let output = w.fails(&join, 0);
+    assert!(!output.contains("cannot check"), "{output}");
     c.works(&c.as_admin("cluster evict w-1 --yes"));
     assert!(w.fails(&join, 4).contains("w-1 was evicted"));
 }
@@ -294,8 +294,8 @@ fn an_evicted_coordinator_joins_again_as_advised() {
     let c = Host::coordinator();
     let (mut second, join) = member(&c, "coordinator", "c-2");
     c.works(&c.as_admin("cluster evict c-2 --yes"));
-    let said = second.fails(&join, 4);
-    assert!(said.contains("under a new name") && !said.contains("--replace"), "{said}");
+    let output = second.fails(&join, 4);
+    assert!(output.contains("under a new name") && !output.contains("--replace"), "{output}");
     second.kill();
     second.works("leave --purge --yes --root host");
     c.token_for(&second, "--role coordinator --node c-3");
@@ -317,10 +317,10 @@ fn a_rotation_waits_for_a_host_that_stayed_off_and_join_helps_one_that_was_left_
     assert!(status.contains("spreading") && status.contains("w-1"), "{status}");
 
     rotate_ca(&c, "--force w-1");
-    let said = w.fails(&join, 0);
-    assert!(said.contains("missed a rotation") && said.contains("--node w-1 --replace"), "{said}");
+    let output = w.fails(&join, 0);
+    assert!(output.contains("missed a rotation") && output.contains("--node w-1 --replace"), "{output}");
     c.token_for(&w, "--node w-1 --replace");
-    for file in said.split('`').find_map(|part| part.strip_prefix("rm ")).expect(&said).split(' ') {
+    for file in output.split('`').find_map(|part| part.strip_prefix("rm ")).expect(&output).split(' ') {
         fs::remove_file(w.path().join(file)).expect("removed");
     }
     w.works(&join);
@@ -329,21 +329,21 @@ fn a_rotation_waits_for_a_host_that_stayed_off_and_join_helps_one_that_was_left_
 }
 
 #[test]
-fn a_name_that_comes_too_late_for_the_certificate_is_told_with_the_command_that_adds_it() {
+fn a_name_too_late_for_the_certificate_is_reported_with_the_command_that_adds_it() {
     let host = Host::new();
     let init = "init --root host --node c-1 --port 9001 --advertise 10.0.0.1 --san c-1.example";
     host.works(init);
     assert!(host.works(init).contains("\nunchanged: "));
     let more = format!("{init} --san shop.example");
-    let said = host.fails(&more, 2);
-    assert!(said.contains("without the name shop.example. Nothing was changed"), "{said}");
-    let fix = said.split('`').find_map(|part| part.strip_prefix("p2pctl ")).expect(&said);
+    let output = host.fails(&more, 2);
+    assert!(output.contains("without the name shop.example. Nothing was changed"), "{output}");
+    let fix = output.split('`').find_map(|part| part.strip_prefix("p2pctl ")).expect(&output);
     host.works(fix);
     assert!(host.works(&more).contains("\nunchanged: "));
 }
 
 #[test]
-fn a_service_that_comes_later_is_told_with_the_command_that_adds_it() {
+fn a_later_service_is_reported_with_the_command_that_adds_it() {
     let host = Host::new();
     let init = "init --root host --node c-1 --port 9001 --advertise 10.0.0.1";
     host.works(&format!("{init} --service shop.A=http://127.0.0.1:1"));
@@ -355,9 +355,9 @@ fn a_service_that_comes_later_is_told_with_the_command_that_adds_it() {
         ("--service shop.A=http://127.0.0.1:3", "shop.A at http://127.0.0.1:3"),
     ] {
         let more = format!("{init} {flags}");
-        let said = host.fails(&more, 2);
-        assert!(said.contains(&format!("services is missing {missing}")), "{said}");
-        let fix = said.split('`').find_map(|part| part.strip_prefix("p2pctl ")).expect(&said);
+        let output = host.fails(&more, 2);
+        assert!(output.contains(&format!("services is missing {missing}")), "{output}");
+        let fix = output.split('`').find_map(|part| part.strip_prefix("p2pctl ")).expect(&output);
         host.works(fix);
         assert!(host.works(&more).contains("\nunchanged: "), "{fix}");
     }
@@ -371,13 +371,13 @@ fn a_service_that_comes_later_is_told_with_the_command_that_adds_it() {
 fn who_purges_a_ca_hears_of_it_also_where_the_configuration_does_not_read() {
     let host = Host::new();
     host.works("init --root host --cluster-id shop --node c-1 --port 9001 --advertise 10.0.0.1");
-    let told = "This host has the key of the CA of cluster shop, which was never backed up";
+    let warning = "This host has the key of the CA of cluster shop, which was never backed up";
     for broken in [false, true] {
         if broken {
             fs::write(host.file("etc/p2p/node.yaml"), "prot: 1\n").expect("written");
         }
-        let said = host.fails("leave --purge --root host", 2);
-        assert!(said.contains(told), "{said}");
+        let output = host.fails("leave --purge --root host", 2);
+        assert!(output.contains(warning), "{output}");
     }
 }
 
@@ -397,8 +397,8 @@ fn a_root_that_was_lost_comes_back_on_another_host_and_finds_its_cluster() {
 
     other.works("ca restore ca.backup --ca-dir host/etc/p2p/certs --passphrase-file pass");
     let init = format!("init --root host --node c-1 --port {} --advertise 127.0.0.1", other.port);
-    let said = other.works(&init);
-    assert!(said.contains("  node and admin of cluster shop in "), "the CA is not replaced: {said}");
+    let output = other.works(&init);
+    assert!(output.contains("  node and admin of cluster shop in "), "the CA is not replaced: {output}");
     other.works(&format!(
         "config set coordinator_addresses '[\"127.0.0.1:{}\"]' --file host/etc/p2p/node.yaml",
         w.port
@@ -415,16 +415,16 @@ fn a_configuration_that_is_there_is_used_and_stays() {
     let file = host.file("etc/p2p/node.yaml");
     let own = format!("# Ours.\nnode_id: w-7\nport: {}\n", host.port);
     fs::write(&file, &own).expect("written");
-    let said = host.fails("join @token --root host", 2);
-    assert!(said.contains("names no other node in coordinator_addresses"), "{said}");
+    let output = host.fails("join @token --root host", 2);
+    assert!(output.contains("names no other node in coordinator_addresses"), "{output}");
     // The advice must not lead to the file of the host that p2pctl runs on.
-    assert!(said.contains("]' --file host/etc/p2p/node.yaml` adds the coordinator"), "{said}");
+    assert!(output.contains("]' --file host/etc/p2p/node.yaml` adds the coordinator"), "{output}");
     let own = format!("{own}coordinator_addresses: [\"127.0.0.1:{}\"]\n", c.port);
     fs::write(&file, &own).expect("written");
-    let said = host.fails("join @token --root host", 2);
+    let output = host.fails("join @token --root host", 2);
     assert!(
-        said.contains("ssl_cert_file /etc/p2p/certs/w-7_cert.pem --file host/etc/p2p/node.yaml` fixes it"),
-        "{said}"
+        output.contains("ssl_cert_file /etc/p2p/certs/w-7_cert.pem --file host/etc/p2p/node.yaml` fixes it"),
+        "{output}"
     );
     let own = format!("{own}ssl_cert_file: certs/w-7_cert.pem\nssl_key_file: certs/w-7_key.pem\n");
     fs::write(&file, &own).expect("written");

@@ -1,4 +1,4 @@
-//! `--watch` and `--follow` continue when the answering node dies.
+//! `--watch` and `--follow` continue when the responding node dies.
 
 use crate::support::Dev;
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct Running {
     child: Child,
     data: Receiver<String>,
-    notes: Receiver<String>,
+    stderr: Receiver<String>,
 }
 
 fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {
@@ -39,8 +39,8 @@ impl Running {
     fn of(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
         let data = lines(child.stdout.take().expect("piped"));
-        let notes = lines(child.stderr.take().expect("piped"));
-        Self { child, data, notes }
+        let stderr = lines(child.stderr.take().expect("piped"));
+        Self { child, data, stderr }
     }
 }
 
@@ -51,20 +51,20 @@ impl Drop for Running {
     }
 }
 
-/// The lines up to and including the first one that is `expected`.
+/// The lines up to and including the first line that is `expected`.
 fn until(lines: &Receiver<String>, expected: impl Fn(&str) -> bool) -> Vec<String> {
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     loop {
-        let line = lines.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("no such line after {seen:#?}"));
-        seen.push(line);
-        if expected(seen.last().expect("just come")) {
-            return seen;
+        let line = lines.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("no such line after {received:#?}"));
+        received.push(line);
+        if expected(received.last().expect("just come")) {
+            return received;
         }
     }
 }
 
 #[test]
-fn when_the_answering_node_ends_another_one_goes_on_and_tells_nothing_twice() {
+fn when_the_responding_node_stops_another_node_continues_without_duplicates() {
     let dev = Dev::with(2, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
     let info = dev.at_worker(true, &["rpc", "call", "p2p.v1.SystemService/GetInfo", "--node", "worker-1"]);
     let info: Value = serde_json::from_slice(&info.stdout).expect("JSON");
@@ -73,27 +73,27 @@ fn when_the_answering_node_ends_another_one_goes_on_and_tells_nothing_twice() {
     let events = Running::start(&dev, &["cluster", "events", "--follow", "-o", "json"]);
     let nodes = Running::start(&dev, &["cluster", "nodes", "--watch"]);
     let status = Running::start(&dev, &["cluster", "status", "--watch"]);
-    let mut told = until(&events.data, |line| line.contains("worker-2"));
+    let mut printed = until(&events.data, |line| line.contains("worker-2"));
     until(&nodes.data, |line| line.starts_with("worker-2"));
     until(&status.data, |line| line.starts_with("members       3 alive"));
     kill_process(worker.expect("a process id"), Signal::KILL).expect("a process of ours");
 
     let is_down = |line: &str| line.contains(r#""node_id":"worker-1""#) && line.contains(r#""to":"down""#);
-    told.extend(until(&events.data, is_down));
+    printed.extend(until(&events.data, is_down));
     until(&nodes.data, |line| line.starts_with("worker-1") && line.contains("down"));
     until(&status.data, |line| line == "problem       worker-1 is down");
     for running in [&events, &nodes, &status] {
         let gone = format!("lost 127.0.0.1:{}; continuing with 127.0.0.1:", dev.port + 1);
-        until(&running.notes, |line| line.contains(&gone));
+        until(&running.stderr, |line| line.contains(&gone));
     }
 
     // Events that the next node repeats are not printed again.
-    let mut seen = BTreeSet::new();
-    for line in &told {
+    let mut changes = BTreeSet::new();
+    for line in &printed {
         let event: Value = serde_json::from_str(line).expect("JSON");
         let change = ["node_id", "from", "to"].map(|field| event[field].to_string());
         if change[1] != change[2] {
-            assert!(seen.insert(change), "told twice: {line}\n{told:#?}");
+            assert!(changes.insert(change), "told twice: {line}\n{printed:#?}");
         }
     }
 }
@@ -118,7 +118,7 @@ fn a_tap_is_opened_again_with_the_certificate_that_its_files_hold_by_then() {
     let cut = || connections.try_iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
     let mut command = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
     let tap = Running::of(command.args(["--endpoint", &endpoint, "rpc", "tap"]));
-    until(&tap.notes, |line| line.contains("Waiting for calls"));
+    until(&tap.stderr, |line| line.contains("Waiting for calls"));
     let replace = |part: &str| {
         let [from, to] = ["worker-1", "admin"]
             .map(|name| dev.directory.path().join(format!("dev/certs/{name}_{part}.pem")));
@@ -127,9 +127,9 @@ fn a_tap_is_opened_again_with_the_certificate_that_its_files_hold_by_then() {
 
     replace("cert");
     cut();
-    until(&tap.notes, |line| line.contains("opened again"));
+    until(&tap.stderr, |line| line.contains("opened again"));
     // Now the pair is whole, and a worker may not tap.
     replace("key");
     cut();
-    until(&tap.notes, |line| line.starts_with("error"));
+    until(&tap.stderr, |line| line.starts_with("error"));
 }

@@ -1,4 +1,4 @@
-//! Which registrations keep their lease, and what `doctor` says of the others.
+//! Which registrations keep their lease, and what `doctor` reports about the others.
 
 use crate::support::{Dev, node::TIMEOUT, text};
 use serde_json::Value;
@@ -35,7 +35,7 @@ fn a_registration_has_a_lease_only_on_request() {
 }
 
 #[test]
-fn only_a_process_that_does_not_respond_loses_its_lease_and_doctor_says_so_before() {
+fn only_an_unresponsive_process_loses_its_lease_and_doctor_warns_before() {
     let dev = Dev::with(1, &[("P2PNODE_RATE_LIMIT_ENABLED", "false")]);
     let services = |arguments: &str| {
         let output =
@@ -61,8 +61,8 @@ fn only_a_process_that_does_not_respond_loses_its_lease_and_doctor_says_so_befor
     while services("list").contains("db.gone") {
         assert!(since.elapsed() < TIMEOUT, "its lease never ends");
     }
-    let kept = services("list");
-    assert!(kept.contains("db.standby") && kept.contains("db.unmonitored"), "{kept}");
+    let listed = services("list");
+    assert!(listed.contains("db.standby") && listed.contains("db.unmonitored"), "{listed}");
 
     let mut at_coordinator = dev.environment(env!("CARGO_BIN_EXE_p2pctl"), dev.directory.path());
     let output = at_coordinator.args(["doctor", "-o", "json"]).output().expect("ran");

@@ -134,7 +134,7 @@ fn allowed_origins_add_up() {
 }
 
 #[test]
-fn the_policy_keeps_its_port_and_each_command_says_what_it_has_closed() {
+fn the_policy_keeps_its_port_and_each_command_names_the_listeners_it_has_closed() {
     let mut node = Node::new(60);
     node.start(&[("P2PNODE_POLICY_LISTENER_PORTS", "[1024-65535]")]);
     let [declared, own] = std::array::from_fn(|_| reserve_port());

@@ -1,6 +1,6 @@
 //! `p2pctl` as users run it: one module per subject, and their fixtures in `support`.
 //!
-//! All tests share one process. They take ports from `p2p_testkit`, and one that changes process-wide state runs through
+//! All tests share one process. They take ports from `p2p_testkit`, and a test that changes process-wide state runs through
 //! `p2p_testkit::rerun`.
 
 mod access;

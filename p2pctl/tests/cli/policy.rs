@@ -4,7 +4,7 @@ use crate::support::{host::Host, text};
 use std::fs;
 
 #[test]
-fn what_get_prints_can_be_applied_even_after_rolling_back_the_first_version() {
+fn the_output_of_get_can_be_applied_even_after_rolling_back_the_first_version() {
     let host = Host::coordinator();
     let save = |document: &str| fs::write(host.path().join("p.yaml"), document).expect("written");
     save("---\n# default: deny\n");
@@ -15,11 +15,11 @@ fn what_get_prints_can_be_applied_even_after_rolling_back_the_first_version() {
     );
     for verb in ["check", "diff", "apply"] {
         let output = host.run(&host.as_admin(&format!("policy {verb} p.yaml")));
-        let said = text(&output.stderr);
-        assert!(output.status.success(), "{verb}: {said}");
+        let stderr = text(&output.stderr);
+        assert!(output.status.success(), "{verb}: {stderr}");
         assert!(
-            said.contains("warning: p.yaml: line 3: this entry never applies to a.B/Delete"),
-            "{verb}: {said}"
+            stderr.contains("warning: p.yaml: line 3: this entry never applies to a.B/Delete"),
+            "{verb}: {stderr}"
         );
     }
 
@@ -31,7 +31,7 @@ fn what_get_prints_can_be_applied_even_after_rolling_back_the_first_version() {
 }
 
 #[test]
-fn a_repeated_apply_makes_no_version_and_any_kept_one_can_be_restored() {
+fn a_repeated_apply_makes_no_version_and_any_retained_version_can_be_restored() {
     let host = Host::coordinator();
     for name in ["first", "good", "bad", "bad"] {
         fs::write(host.path().join("p.yaml"), format!("default: deny # {name}\n")).expect("written");
@@ -56,13 +56,13 @@ fn names_that_the_cluster_lacks_are_warned_of() {
         providers: [{services: ['*'], nodes: ['*']}]\n";
     fs::write(host.path().join("p.yaml"), document).expect("written");
     for verb in ["check", "diff", "apply"] {
-        let said = text(&host.run(&host.as_admin(&format!("policy {verb} p.yaml"))).stderr);
+        let stderr = text(&host.run(&host.as_admin(&format!("policy {verb} p.yaml"))).stderr);
         for warning in [
             "line 1: there is no Unix user no-such-user",
             "no node provides a.B",
             "did you mean workload:orders?",
         ] {
-            assert!(said.contains(warning), "{verb}: {said}");
+            assert!(stderr.contains(warning), "{verb}: {stderr}");
         }
     }
 }
@@ -116,7 +116,7 @@ fn workloads_whose_patterns_cross_may_not_share_a_user() {
 }
 
 #[test]
-fn the_log_says_who_has_changed_the_policy() {
+fn the_log_names_the_author_of_a_policy_change() {
     let host = Host::coordinator();
     host.works(&host.as_admin("policy default allow"));
     let log = fs::read_to_string(host.path().join("log")).expect("read");

@@ -14,7 +14,7 @@ fn settings_that_contradict_the_protocol_are_refused_with_their_cause() {
     let file = directory.path().join("node.yaml");
     let service = |fields| format!("services: [{{upstream: 'http://127.0.0.1:1', {fields}}}]");
     let listener = |fields| format!("listeners: [{{listen: '127.0.0.1:2', {fields}}}]");
-    for (entry, why) in [
+    for (entry, reason) in [
         (service("name: shop-api"), "no hyphens"),
         (service("name: shop, health_url: /up"), "a path alone"),
         (service("name: shop, protocol: rest"), "grpc, http or tcp"),
@@ -29,7 +29,7 @@ fn settings_that_contradict_the_protocol_are_refused_with_their_cause() {
     ] {
         std::fs::write(&file, format!("node_id: a\n{entry}\n")).expect("written");
         let output = p2pctl(directory.path()).env("P2P_CONFIG", &file).args(["config", "validate"]).output();
-        assert_prints(&output.expect("ran"), false, why);
+        assert_prints(&output.expect("ran"), false, reason);
     }
 }
 

@@ -9,7 +9,7 @@ fn save(host: &Host, document: &str) {
     fs::write(host.path().join("p.yaml"), document).expect("written");
 }
 
-fn notes(host: &Host, line: &str) -> String {
+fn stderr_of(host: &Host, line: &str) -> String {
     text(&host.run(&host.as_admin(line)).stderr)
 }
 
@@ -45,7 +45,7 @@ fn a_refused_policy_is_accepted_with_the_lines_of_the_refusal() {
     let request = serde_json::json!({"document": GRANT});
     fs::write(host.path().join("request.json"), request.to_string()).expect("written");
     assert!(
-        notes(&host, "rpc call p2p.v1.PolicyService/ApplyPolicy @request.json")
+        stderr_of(&host, "rpc call p2p.v1.PolicyService/ApplyPolicy @request.json")
             .contains("must say which nodes")
     );
 
@@ -55,10 +55,10 @@ fn a_refused_policy_is_accepted_with_the_lines_of_the_refusal() {
 }
 
 #[test]
-fn allow_lists_the_announcers_or_asks_for_the_providers() {
+fn allow_lists_the_announcers_or_requires_the_providers() {
     let (host, _server) = with_database();
-    assert!(notes(&host, "policy allow db --caller ci").contains("Only c-1 may provide db"));
-    assert!(notes(&host, "policy allow db --providers db-*").contains("Only c-1, db-* may provide db"));
+    assert!(stderr_of(&host, "policy allow db --caller ci").contains("Only c-1 may provide db"));
+    assert!(stderr_of(&host, "policy allow db --providers db-*").contains("Only c-1, db-* may provide db"));
     assert!(
         host.fails(&host.as_admin("policy allow api --caller ci"), 2).contains("no member announces api")
     );
@@ -75,7 +75,7 @@ fn allow_finds_a_service_that_was_just_registered() {
         let upstream = server.local_addr().unwrap();
         host.works(&host.as_admin(&format!("services register {name} --upstream tcp://{upstream}")));
     }
-    assert!(notes(&host, "policy allow search --caller ci").contains("Only c-1 may provide search"));
+    assert!(stderr_of(&host, "policy allow search --caller ci").contains("Only c-1 may provide search"));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn an_older_grant_is_reported_and_stands_in_the_way_of_no_removal_or_rollback() 
     save(&host, &format!("{rules}providers: [{{services: [db], nodes: [c-1]}}]\n"));
     host.works(&host.as_admin("policy apply p.yaml"));
     save(&host, rules);
-    assert!(notes(&host, "policy apply p.yaml").contains("db loses its entry"));
+    assert!(stderr_of(&host, "policy apply p.yaml").contains("db loses its entry"));
     host.works(&host.as_admin("policy disallow api --caller ci"));
 
     save(&host, "default: deny\n");
@@ -111,7 +111,7 @@ fn a_lost_policy_is_restored_as_it_was() {
 }
 
 #[test]
-fn a_host_that_is_not_listed_is_told_the_command_that_lists_it() {
+fn an_unlisted_host_gets_the_command_that_lists_it() {
     let host = Host::coordinator();
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     host.works(&host.as_admin("policy allow db --providers db-1"));
@@ -123,9 +123,9 @@ fn a_host_that_is_not_listed_is_told_the_command_that_lists_it() {
         format!("services: [{{name: cache, upstream: 'tcp://{}'}}]", server.local_addr().expect("bound"));
     fs::create_dir_all(host.file("etc/p2p/node.d")).expect("created");
     fs::write(host.file("etc/p2p/node.d/cache.yaml"), entry).expect("written");
-    let warning = notes(&host, "config reload");
+    let warning = stderr_of(&host, "config reload");
     assert!(warning.contains("as a provider of cache, this node is ignored"), "{warning}");
-    assert!(!notes(&host, "config reload").contains("cache"));
+    assert!(!stderr_of(&host, "config reload").contains("cache"));
     follow(&host, &warning);
     assert!(host.works(&host.as_admin("policy get")).contains("{services: [cache], nodes: [db-1, c-1]}"));
 }

@@ -1,4 +1,4 @@
-//! `p2pctl config` with a running node: reloading its file, and comparing that with the settings in force.
+//! `p2pctl config` with a running node: reloading its file, and comparing the file with the current settings.
 
 use crate::support::{
     golden::{assert_golden, session},
@@ -21,9 +21,9 @@ fn a_drop_in_with_rules_that_others_can_write_is_named_and_stops_nothing() {
     node.start(&[]);
     for (command, code) in [("config reload", 0), ("config validate --file node.yaml", 0), ("doctor", 6)] {
         let output = node.p2pctl(&command.split(' ').collect::<Vec<_>>());
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert!(said.contains("node.d/ci.yaml are ignored"), "{command}: {said}");
-        assert_eq!(output.status.code(), Some(code), "{command}: {said}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert!(printed.contains("node.d/ci.yaml are ignored"), "{command}: {printed}");
+        assert_eq!(output.status.code(), Some(code), "{command}: {printed}");
     }
 }
 
@@ -44,8 +44,8 @@ fn drop_ins_are_checked_and_reloaded_but_never_copied() {
         write("node.d/b.yaml", broken);
         for command in ["config reload", "config validate --file node.yaml -o json"] {
             let refused = run(command);
-            let shown = format!("{refused:?}");
-            assert!(!refused.status.success() && shown.contains("node.d/b.yaml"), "{shown}");
+            let printed = format!("{refused:?}");
+            assert!(!refused.status.success() && printed.contains("node.d/b.yaml"), "{printed}");
         }
     }
     write("node.d/b.yaml", "");
@@ -53,10 +53,10 @@ fn drop_ins_are_checked_and_reloaded_but_never_copied() {
 }
 
 #[test]
-fn settings_are_put_into_force_and_what_is_not_is_shown() {
+fn settings_are_applied_and_pending_settings_are_listed() {
     let mut node = Node::new(60);
     node.start(&[("P2PNODE_ZONE", "east")]);
-    let shown = session(
+    let transcript = session(
         node.path(),
         &[
             "config diff --running --file node.yaml",
@@ -77,13 +77,13 @@ fn settings_are_put_into_force_and_what_is_not_is_shown() {
             "config set port 9001 --reload --dry-run --file node.yaml",
         ],
     );
-    assert_golden("config_reload", &node.steady(&shown));
+    assert_golden("config_reload", &node.steady(&transcript));
 
     let other = node.path().join("other.yaml");
     fs::write(&other, "port: 7\n").expect("written");
     let refused = node.p2pctl(&["config", "set", "port", "8", "--reload", "--file", "other.yaml"]);
-    let why = text(&refused.stderr);
-    assert!(refused.status.code() == Some(2) && why.contains("reads another file"), "{why}");
+    let stderr = text(&refused.stderr);
+    assert!(refused.status.code() == Some(2) && stderr.contains("reads another file"), "{stderr}");
     assert_eq!(
         fs::read_to_string(&other).expect("there"),
         "port: 7\n",
@@ -92,8 +92,9 @@ fn settings_are_put_into_force_and_what_is_not_is_shown() {
     // Without --file, the file of a host set up by `p2pctl init` is used. The advice must name the file that the node
     // reads.
     let refused = node.p2pctl(&["config", "set", "calls_max", "79", "--reload"]);
-    let why = text(&refused.stderr);
-    let advised = why.split_once("pass --file ").and_then(|(_, file)| file.split_once(';')).expect(&why).0;
+    let stderr = text(&refused.stderr);
+    let advised =
+        stderr.split_once("pass --file ").and_then(|(_, file)| file.split_once(';')).expect(&stderr).0;
     let done = node.p2pctl(&["config", "set", "calls_max", "79", "--reload", "--file", advised]);
     assert!(done.status.success() && text(&done.stdout).contains("applied: calls_max"), "{done:?}");
 }
@@ -102,16 +103,16 @@ fn settings_are_put_into_force_and_what_is_not_is_shown() {
 fn an_edit_stays_if_the_node_is_down_and_is_rolled_back_if_it_refuses() {
     let mut node = Node::new(60);
     let unheard = node.p2pctl(&["config", "set", "calls_max", "5", "--reload", "--file", "node.yaml"]);
-    let why = text(&unheard.stderr);
-    assert_eq!(unheard.status.code(), Some(5), "{why}");
-    assert!(why.contains("The change to node.yaml was saved"), "{why}");
+    let stderr = text(&unheard.stderr);
+    assert_eq!(unheard.status.code(), Some(5), "{stderr}");
+    assert!(stderr.contains("The change to node.yaml was saved"), "{stderr}");
     assert!(text(&unheard.stdout).contains("changed: calls_max is 5, was not set"));
 
     node.start(&[]);
     let file = node.path().join("node.yaml");
     let proper = fs::read_to_string(&file).expect("there");
     fs::write(&file, format!("{proper}prot: 1\nlog_level: inof\n")).expect("written");
-    let shown = session(
+    let transcript = session(
         node.path(),
         &[
             "config reload",
@@ -120,7 +121,7 @@ fn an_edit_stays_if_the_node_is_down_and_is_rolled_back_if_it_refuses() {
             "config diff --running --file node.yaml",
         ],
     );
-    assert_golden("config_reload_refused", &node.steady(&shown));
+    assert_golden("config_reload_refused", &node.steady(&transcript));
     fs::write(&file, proper).expect("written");
     let reload = node.p2pctl(&["config", "reload"]);
     assert_eq!(text(&reload.stdout), "unchanged: the node is up to date with its file\n");
@@ -132,7 +133,7 @@ fn several_settings_change_together_or_not_at_all() {
     node.start(&[]);
     let read = || fs::read_to_string(node.path().join("node.yaml")).expect("there");
     let before = read();
-    let shown = session(
+    let transcript = session(
         node.path(),
         &[
             "config set zone a access_log gone/a.jsonl --reload --file node.yaml",
@@ -145,20 +146,20 @@ fn several_settings_change_together_or_not_at_all() {
             "config unset public_cert_file public_key_file --file node.yaml",
         ],
     );
-    assert_golden("config_several", &node.steady(&shown));
+    assert_golden("config_several", &node.steady(&transcript));
     assert_eq!(read(), before);
 }
 
 #[test]
-fn what_a_file_for_another_host_names_is_only_noted() {
+fn missing_paths_in_a_file_for_another_host_do_not_fail_validation() {
     let node = Node::new(60);
     let yaml = "node_id: w\naudit_log: gone/a.jsonl\nservices: [{upstream: 'http://127.0.0.1:1', proto: [a.proto]}]\n";
     fs::write(node.path().join("w.yaml"), yaml).expect("written");
     let validate = || node.p2pctl(&["config", "validate", "--file", "w.yaml"]);
     let output = validate();
-    let notes = text(&output.stderr);
+    let stderr = text(&output.stderr);
     assert!(output.status.success(), "{output:?}");
-    assert!(notes.contains("note: audit_log: ") && notes.contains("note: services: "), "{notes}");
+    assert!(stderr.contains("note: audit_log: ") && stderr.contains("note: services: "), "{stderr}");
     fs::write(node.path().join("a.proto"), "no proto").expect("written");
     assert_eq!(validate().status.code(), Some(1), "it compiles on no host");
 }

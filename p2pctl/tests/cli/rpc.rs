@@ -15,16 +15,16 @@ fn methods_of_every_kind_are_called_and_all_nodes_at_once() {
     let echo = "p2p.v1.SystemService/Echo";
     let call =
         ["rpc", "call", echo, r#"{"message": "hi"}"#, "--node", "coordinator-1", "-H", "x-request-id: 7"];
-    let (code, out, notes) = run(&call);
+    let (code, out, stderr) = run(&call);
     assert_eq!(
         (code, out.as_str()),
         (0, "{\n  \"message\": \"hi\",\n  \"nodeId\": \"coordinator-1\"\n}\n"),
-        "{notes}"
+        "{stderr}"
     );
-    let (code, out, notes) = run(&["rpc", "call", "p2p.v1.ClusterService/Why", r#"{"nodeId": "nobody"}"#]);
+    let (code, out, stderr) = run(&["rpc", "call", "p2p.v1.ClusterService/Why", r#"{"nodeId": "nobody"}"#]);
     assert_eq!((code, out.as_str()), (64 + 5, ""));
-    assert!(notes.contains("p2p.v1.ClusterService/Why on worker-1 returned NOT_FOUND: "), "{notes}");
-    for (arguments, code, why) in [
+    assert!(stderr.contains("p2p.v1.ClusterService/Why on worker-1 returned NOT_FOUND: "), "{stderr}");
+    for (arguments, code, reason) in [
         (["rpc", "call", echo, r#"{"massage": 1}"#].as_slice(), 2, "field massage"),
         (&["rpc", "call", echo, "{} {}"], 2, "more than one JSON value"),
         (
@@ -40,14 +40,14 @@ fn methods_of_every_kind_are_called_and_all_nodes_at_once() {
             "no node worker-9 is alive; did you mean worker-1?",
         ),
     ] {
-        let (found, _, notes) = run(arguments);
-        assert_eq!(found, code, "{arguments:?}: {notes}");
-        assert!(notes.contains(why), "{notes}");
+        let (actual, _, stderr) = run(arguments);
+        assert_eq!(actual, code, "{arguments:?}: {stderr}");
+        assert!(stderr.contains(reason), "{stderr}");
     }
 
     // Streams: each response is a line of JSON.
-    let (code, out, notes) = run(&["rpc", "call", "p2p.v1.ClusterService/Events", "-o", "json"]);
-    assert_eq!(code, 0, "{notes}");
+    let (code, out, stderr) = run(&["rpc", "call", "p2p.v1.ClusterService/Events", "-o", "json"]);
+    assert_eq!(code, 0, "{stderr}");
     assert!(out.lines().count() >= 1, "{out}");
     assert!(out.lines().all(|line| line.starts_with("{\"evidence\":{") && line.ends_with('}')), "{out}");
     let reflection =
@@ -60,17 +60,17 @@ fn methods_of_every_kind_are_called_and_all_nodes_at_once() {
         let output = child.wait_with_output().expect("ran");
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     };
-    let (code, out, notes) =
+    let (code, out, stderr) =
         with_input("{\"listServices\": \"\"}\n{\"fileContainingSymbol\": \"p2p.v1.SystemService\"}");
-    assert_eq!((code, out.lines().count()), (Some(0), 2), "{notes}");
+    assert_eq!((code, out.lines().count()), (Some(0), 2), "{stderr}");
     assert!(out.contains("\"p2p.v1.RpcService\"") && out.contains("fileDescriptorResponse"), "{out}");
-    let (code, _, notes) = with_input("{\"listServices\": \"\"}\n{\"nonsense\": 1}");
-    assert_eq!(code, Some(2), "{notes}");
-    assert!(notes.contains("field nonsense"), "{notes}");
+    let (code, _, stderr) = with_input("{\"listServices\": \"\"}\n{\"nonsense\": 1}");
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("field nonsense"), "{stderr}");
 
     // All nodes.
-    let (code, out, notes) = run(&["rpc", "broadcast", "p2p.v1.SystemService/GetInfo", "-o", "json"]);
-    assert_eq!((code, out.lines().count()), (0, 2), "{notes}");
+    let (code, out, stderr) = run(&["rpc", "broadcast", "p2p.v1.SystemService/GetInfo", "-o", "json"]);
+    assert_eq!((code, out.lines().count()), (0, 2), "{stderr}");
     for node in ["coordinator-1", "worker-1"] {
         let line = out.lines().find(|line| line.contains(&format!("\"node_id\":\"{node}\""))).expect(node);
         assert!(line.starts_with(r#"{"schema":"p2pctl/v1","kind":"BroadcastResult","#), "{line}");
@@ -82,21 +82,21 @@ fn methods_of_every_kind_are_called_and_all_nodes_at_once() {
     assert!(lines[0].starts_with("NODE ") && lines[1].starts_with("worker-1 "), "{out}");
     assert!(lines[1].ends_with(r#"{"message":"hi","nodeId":"worker-1"}"#), "{out}");
     // This method is for admins, and only the node that sees the admin's certificate accepts the call.
-    let (code, out, notes) = run(&["rpc", "broadcast", "p2p.v1.AuthService/ListRevocations"]);
-    assert_eq!(code, 7, "{notes}");
+    let (code, out, stderr) = run(&["rpc", "broadcast", "p2p.v1.AuthService/ListRevocations"]);
+    assert_eq!(code, 7, "{stderr}");
     assert!(
-        out.contains("permission_denied") && notes.contains("1 of 2 nodes failed: coordinator-1"),
-        "{notes}"
+        out.contains("permission_denied") && stderr.contains("1 of 2 nodes failed: coordinator-1"),
+        "{stderr}"
     );
-    let (code, _, notes) = run(&["rpc", "broadcast", "p2p.v1.ClusterService/Why"]);
-    assert_eq!(code, 1, "{notes}");
-    assert!(notes.contains("all 2 nodes failed"), "{notes}");
-    let (code, _, notes) = run(&["rpc", "broadcast", echo, "--label", "disk=ssd"]);
-    assert_eq!(code, 3, "{notes}");
-    assert!(notes.contains("no live node with label disk=ssd provides"), "{notes}");
+    let (code, _, stderr) = run(&["rpc", "broadcast", "p2p.v1.ClusterService/Why"]);
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("all 2 nodes failed"), "{stderr}");
+    let (code, _, stderr) = run(&["rpc", "broadcast", echo, "--label", "disk=ssd"]);
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("no live node with label disk=ssd provides"), "{stderr}");
 
-    let (code, out, notes) = run(&["rpc", "describe", "p2p.v1.RpcService/Broadcast"]);
-    assert_eq!(code, 0, "{notes}");
+    let (code, out, stderr) = run(&["rpc", "describe", "p2p.v1.RpcService/Broadcast"]);
+    assert_eq!(code, 0, "{stderr}");
     assert!(out.contains("rpc Broadcast(BroadcastRequest) returns (stream BroadcastResponse);"), "{out}");
     assert!(out.contains("message BroadcastResponse {"), "{out}");
 }

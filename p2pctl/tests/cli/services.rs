@@ -43,11 +43,11 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     let process = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", process.local_addr().expect("an address"));
     let (mut watch, lists) = watched(&dev, &["cluster", "nodes"]);
-    let mut seen = lists.map(|list| {
+    let mut is_listed = lists.map(|list| {
         let nodes = list["items"].as_array().expect("a list");
         nodes.iter().any(|node| node["services"][0] == "shop.Stock")
     });
-    assert_eq!(seen.next(), Some(false), "before it is registered");
+    assert_eq!(is_listed.next(), Some(false), "before it is registered");
     let file = dev.directory.path().join("stock.bin");
     std::fs::write(&file, descriptors("Stock")).expect("written");
     let file = file.display().to_string();
@@ -58,7 +58,7 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     let hint = text(&registered.stderr);
     assert!(hint.contains("p2pctl rpc describe shop.Stock"), "{hint}");
 
-    assert!(seen.by_ref().any(|registered| registered), "the list is printed again when it has changed");
+    assert!(is_listed.by_ref().any(|registered| registered), "the list is printed again when it has changed");
     watch.kill().and_then(|()| watch.wait()).expect("ended");
 
     let service = listed();
@@ -85,25 +85,25 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     assert_eq!(states.next(), Some("draining".into()), "the list is printed again when a state has changed");
     watch.kill().and_then(|()| watch.wait()).expect("ended");
     let typo = services(&["drain", "shop.Stokc"]);
-    let why = text(&typo.stderr);
-    assert!(typo.status.code() == Some(3) && why.contains("did you mean shop.Stock?"), "{why}");
-    let unasked = services(&["disable", "shop.Stock"]);
-    let why = text(&unasked.stderr);
-    assert!(unasked.status.code() == Some(2) && why.contains("Pass --yes to confirm"), "{why}");
+    let stderr = text(&typo.stderr);
+    assert!(typo.status.code() == Some(3) && stderr.contains("did you mean shop.Stock?"), "{stderr}");
+    let unconfirmed = services(&["disable", "shop.Stock"]);
+    let stderr = text(&unconfirmed.stderr);
+    assert!(unconfirmed.status.code() == Some(2) && stderr.contains("Pass --yes to confirm"), "{stderr}");
     assert_eq!(listed()["state"], "draining", "without a terminal or a word nothing is disabled");
     let disabled = succeeds(&services(&["disable", "shop.Stock", "--yes"]));
     assert!(disabled.starts_with("shop.Stock is disabled on this node"), "{disabled}");
     assert!(succeeds(&services(&["enable", "shop.Stock"])).starts_with("shop.Stock is serving on this node"));
     assert_eq!(listed()["state"], "serving");
-    let unasked = services(&["deregister", "shop.Stock"]);
-    let why = text(&unasked.stderr);
-    assert!(unasked.status.code() == Some(2) && why.contains("Pass --yes to confirm"), "{why}");
+    let unconfirmed = services(&["deregister", "shop.Stock"]);
+    let stderr = text(&unconfirmed.stderr);
+    assert!(unconfirmed.status.code() == Some(2) && stderr.contains("Pass --yes to confirm"), "{stderr}");
     assert_eq!(listed()["state"], "serving", "without a terminal or a word nothing is forgotten");
     let gone = succeeds(&services(&["deregister", "shop.Stock", "--yes"]));
     assert_eq!(gone, "deregistered shop.Stock; 0 calls still in flight\n");
     assert_eq!(listed(), Value::Null);
 
-    for (arguments, exit, why) in [
+    for (arguments, exit, reason) in [
         (vec!["drain", "shop.Stock"], 3, "this node has no upstream for shop.Stock"),
         (vec!["register", "shop.Stock", "--upstream", "http://192.0.2.1:1"], 4, "register_remote_upstreams"),
         (vec!["register", "shop.Stock", "--upstream", "127.0.0.1:1"], 2, "http://HOST:PORT"),
@@ -117,7 +117,11 @@ fn a_service_is_registered_listed_drained_disabled_enabled_and_deregistered() {
     ] {
         let output = services(&arguments);
         let errors = text(&output.stderr);
-        assert!(output.status.code() == Some(exit) && errors.contains(why), "{:?}: {errors}", output.status);
+        assert!(
+            output.status.code() == Some(exit) && errors.contains(reason),
+            "{:?}: {errors}",
+            output.status
+        );
     }
     let anonymous = dev.at_worker(false, &["services", "deregister", "shop.Stock", "--yes"]);
     assert_eq!(anonymous.status.code(), Some(4), "{}", text(&anonymous.stderr));
@@ -152,10 +156,10 @@ fn instances_are_registered_from_a_proto_file_and_changed_one_by_one() {
 
     std::fs::write(&file, stock).expect("written");
     let refused = register("blue");
-    let why = text(&refused.stderr);
+    let stderr = text(&refused.stderr);
     assert!(
-        refused.status.code() == Some(2) && why.contains("stock.proto:2:") && why.contains("Item"),
-        "{why}"
+        refused.status.code() == Some(2) && stderr.contains("stock.proto:2:") && stderr.contains("Item"),
+        "{stderr}"
     );
     assert_eq!(states(), [""; 0]);
 
@@ -175,19 +179,19 @@ fn instances_are_registered_from_a_proto_file_and_changed_one_by_one() {
 }
 
 #[test]
-fn a_drain_that_ends_before_the_calls_says_so() {
+fn a_drain_that_ends_before_the_calls_reports_that() {
     let dev = Dev::start();
     let services = |arguments: &[&str]| dev.at_worker(true, &[&["services"], arguments].concat());
     let process = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", process.local_addr().expect("an address"));
-    // It begins to speak HTTP/2, and answers nothing.
+    // It begins to speak HTTP/2, and responds to nothing.
     std::thread::spawn(move || {
-        let begun = process.incoming().map(|connection| {
+        let connections = process.incoming().map(|connection| {
             let mut connection = connection.expect("a connection");
             connection.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).expect("empty settings");
             connection
         });
-        begun.collect::<Vec<_>>()
+        connections.collect::<Vec<_>>()
     });
     let file = dev.directory.path().join("stock.bin");
     std::fs::write(&file, descriptors("Stock")).expect("written");
@@ -212,10 +216,10 @@ fn a_drain_that_ends_before_the_calls_says_so() {
         assert!(call.try_wait().expect("a child").is_none(), "the call waits for its answer");
     }
     let drained = services(&["drain", "shop.Stock", "--wait", "100ms"]);
-    let why = text(&drained.stderr);
+    let stderr = text(&drained.stderr);
     assert!(
-        drained.status.code() == Some(8) && why.contains("1 calls to shop.Stock were still in flight"),
-        "{why}"
+        drained.status.code() == Some(8) && stderr.contains("1 calls to shop.Stock were still in flight"),
+        "{stderr}"
     );
     call.kill().and_then(|()| call.wait()).expect("ended");
 }

@@ -3,16 +3,16 @@
 use crate::support::{Dev, p2pctl, text};
 
 #[test]
-fn a_token_is_issued_through_a_worker_inspected_and_shown() {
+fn a_token_is_issued_through_a_worker_inspected_and_presented() {
     let dev = Dev::start();
     let scope = "p2p.v1.ClusterService/ListNodes";
     let issued = dev.at_worker(true, &["token", "issue", "--subject", "viewer", "--scope", scope]);
-    let (token, notes) = (text(&issued.stdout), text(&issued.stderr));
-    assert!(issued.status.success(), "{notes}");
+    let (token, stderr) = (text(&issued.stdout), text(&issued.stderr));
+    assert!(issued.status.success(), "{stderr}");
     assert!(token.ends_with('\n') && token.trim().split('.').count() == 3, "only the token: {token:?}");
     let coordinator = format!("trying 127.0.0.1:{}", dev.port);
-    assert!(notes.contains("is not a coordinator") && notes.contains(&coordinator), "{notes}");
-    assert!(notes.contains("viewer can call p2p.v1.ClusterService/ListNodes with this token"), "{notes}");
+    assert!(stderr.contains("is not a coordinator") && stderr.contains(&coordinator), "{stderr}");
+    assert!(stderr.contains("viewer can call p2p.v1.ClusterService/ListNodes with this token"), "{stderr}");
     let token = token.trim();
 
     let nodes = dev.at_worker(false, &["--token", token, "cluster", "nodes", "-o", "json"]);
@@ -73,16 +73,16 @@ fn a_token_makes_the_call_that_it_was_issued_for(dev: &Dev) {
         let output = dev.at_worker(false, &["--token", token.trim(), "rpc", "call", method]);
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     };
-    let (code, response, why) = call(echo);
-    assert_eq!(code, Some(0), "{why}");
+    let (code, response, stderr) = call(echo);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(response.contains("\"nodeId\": "), "{response}");
     for (other, refusal) in [
         ("p2p.v1.SystemService/GetInfo", "this token's scope does not include p2p.v1.SystemService/GetInfo"),
         ("p2p.v1.ClusterService/GetStatus", "scope includes neither a method of p2p.v1.ClusterService nor"),
         ("no.Such/Method", "scope includes neither a method of no.Such nor"),
     ] {
-        let (code, _, why) = call(other);
-        assert!(code == Some(4) && why.contains(refusal), "{code:?}: {why}");
+        let (code, _, stderr) = call(other);
+        assert!(code == Some(4) && stderr.contains(refusal), "{code:?}: {stderr}");
     }
 }
 
@@ -91,7 +91,7 @@ fn only_a_token_that_is_typed_is_revoked(dev: &Dev) {
     let scope = "p2p.v1.ClusterService/ListNodes";
     let issued = text(&dev.at_worker(true, &["token", "issue", "--subject", "ops", "--scope", scope]).stdout);
     let token = issued.trim();
-    // The context of `p2pctl dev` leads to the coordinator, where a revocation is in force once it is acknowledged.
+    // The context of `p2pctl dev` leads to the coordinator, where a revocation takes effect once it is acknowledged.
     let run = |arguments: &[&str]| {
         let output = p2pctl(dev.directory.path()).env("P2PCTL_TOKEN", token).args(arguments).output();
         let output = output.expect("ran");
@@ -104,16 +104,19 @@ fn only_a_token_that_is_typed_is_revoked(dev: &Dev) {
         &["token", "revoke", "--token", token, "--jti", "6f0d"],
         &["token", "revoke", "--jti", "6f0d", "--subject", "ci"],
     ] {
-        let (code, told) = run(unclear);
-        assert!(code == Some(2) && told.contains("one of --jti ID, --token TOKEN and"), "{code:?}: {told}");
+        let (code, printed) = run(unclear);
+        assert!(
+            code == Some(2) && printed.contains("one of --jti ID, --token TOKEN and"),
+            "{code:?}: {printed}"
+        );
     }
-    let (code, told) = run(&["cluster", "nodes"]);
-    assert!(code == Some(0) && told.contains("worker-1"), "the token still holds: {told}");
+    let (code, printed) = run(&["cluster", "nodes"]);
+    assert!(code == Some(0) && printed.contains("worker-1"), "the token still holds: {printed}");
 
-    let (code, told) = run(&["token", "revoke", "--token", token]);
-    assert!(code == Some(0) && told.starts_with("revoked token "), "{told}");
-    let (code, told) = run(&["cluster", "nodes"]);
-    assert!(code == Some(4) && told.contains("revoked"), "{code:?}: {told}");
+    let (code, printed) = run(&["token", "revoke", "--token", token]);
+    assert!(code == Some(0) && printed.starts_with("revoked token "), "{printed}");
+    let (code, printed) = run(&["cluster", "nodes"]);
+    assert!(code == Some(4) && printed.contains("revoked"), "{code:?}: {printed}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn stable(picture: &str) -> String {
     assert!(clock.len() == 9 && clock.ends_with('Z'), "{clock}");
     let sums = lines.next().expect("a line of sums");
     assert!(sums.contains(" calls/s  ") && sums.ends_with("seen by worker-1"), "{sums}");
-    let mut shown = format!("{}\n", members.trim_end());
+    let mut output = format!("{}\n", members.trim_end());
     let mut figures_from = None;
     for line in lines {
         match (line.split_whitespace().next().unwrap_or_default(), figures_from) {
@@ -32,7 +32,7 @@ fn stable(picture: &str) -> String {
                 let ends = |(at, c): (usize, char)| c != ' ' && figures[at + 1..].starts_with([' ', '\n']);
                 let last = figures.len() - 1;
                 let figure = |(at, c)| if at == last || ends((at, c)) { '#' } else { ' ' };
-                shown.push_str(&format!(
+                output.push_str(&format!(
                     "{facts}{}\n",
                     figures.char_indices().map(figure).collect::<String>()
                 ));
@@ -44,22 +44,22 @@ fn stable(picture: &str) -> String {
         let line = line
             .split_once(" ago")
             .map_or(line.to_owned(), |(_, event)| format!("AGO {}", event.trim_start()));
-        shown.push_str(&line);
-        shown.push('\n');
+        output.push_str(&line);
+        output.push('\n');
     }
-    shown
+    output
 }
 
 #[test]
-fn top_shows_the_cluster_once_and_live() {
+fn top_displays_the_cluster_once_and_live() {
     let dev = Dev::start();
-    one_picture_shows_nodes_services_and_events_and_is_data_for_scripts(&dev);
+    one_snapshot_has_nodes_services_and_events_and_is_machine_readable(&dev);
     let once = Screen::open(&mut dev.worker_command(true, &["top", "--once"])).ends(0);
     assert!(once.contains("| asking every node twice"), "it says why that takes a second: {once:?}");
     the_screen_follows_keys_sizes_and_signals_and_gives_the_terminal_back(&dev);
 }
 
-fn one_picture_shows_nodes_services_and_events_and_is_data_for_scripts(dev: &Dev) {
+fn one_snapshot_has_nodes_services_and_events_and_is_machine_readable(dev: &Dev) {
     let once = |more: &[&str]| {
         let mut command = dev.worker_command(true, &[&["top", "--once"], more].concat());
         command.env("COLUMNS", "100").output().expect("ran")
@@ -77,7 +77,7 @@ fn one_picture_shows_nodes_services_and_events_and_is_data_for_scripts(dev: &Dev
     assert_eq!(nodes[0]["p99_seconds"], serde_json::Value::Null);
     assert!(picture["events"].is_array() && picture["services"].is_array(), "{picture}");
 
-    for (arguments, exit, why) in [
+    for (arguments, exit, reason) in [
         (["top"].as_slice(), 2, "--once prints a snapshot"),
         (&["top", "-o", "json"], 2, "require --once"),
         (&["top", "--interval", "10ms"], 2, "from 1s to 1m"),
@@ -86,7 +86,11 @@ fn one_picture_shows_nodes_services_and_events_and_is_data_for_scripts(dev: &Dev
     ] {
         let output = dev.worker_command(true, &[]).args(arguments).output().expect("ran");
         let errors = text(&output.stderr);
-        assert!(output.status.code() == Some(exit) && errors.contains(why), "{:?}: {errors}", output.status);
+        assert!(
+            output.status.code() == Some(exit) && errors.contains(reason),
+            "{:?}: {errors}",
+            output.status
+        );
         assert_eq!(text(&output.stdout), "");
     }
     let anonymous = dev.at_worker(false, &["top", "--once"]);
@@ -102,8 +106,8 @@ fn live(dev: &Dev, environment: &[(&str, &str)]) -> Screen {
 fn the_screen_follows_keys_sizes_and_signals_and_gives_the_terminal_back(dev: &Dev) {
     let mut screen = live(dev, &[]);
     screen.wait_for("coordinator-1");
-    assert!(screen.seen.contains("\u{1b}[38;5;2"), "healthy is green: {:?}", screen.seen);
-    screen.seen.clear();
+    assert!(screen.output.contains("\u{1b}[38;5;2"), "healthy is green: {:?}", screen.output);
+    screen.output.clear();
     screen.resize(120, 40);
     screen.wait_for("ROLE");
     screen.press("\t\r");
@@ -114,8 +118,8 @@ fn the_screen_follows_keys_sizes_and_signals_and_gives_the_terminal_back(dev: &D
     let mut screen = live(dev, &[("NO_COLOR", "1")]);
     screen.wait_for("coordinator-1");
     screen.press("\u{3}");
-    let seen = screen.ends(0);
-    assert!(seen.contains(LEAVE) && !seen.contains("\u{1b}[38;5;"), "{seen:?}");
+    let output = screen.ends(0);
+    assert!(output.contains(LEAVE) && !output.contains("\u{1b}[38;5;"), "{output:?}");
 
     let mut screen = live(dev, &[]);
     screen.wait_for("coordinator-1");

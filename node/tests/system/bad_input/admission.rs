@@ -31,11 +31,11 @@ async fn livez(client: &Client, http2: bool) -> Result<u16, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_stall_make_room_for_one_that_works() {
+async fn stalled_clients_are_closed_to_admit_a_working_client() {
     let long = [("tls_handshake_timeout", "600"), ("handshakes_max", "16"), ("connections_max", "32")];
     let (certificates, node) = start(&long).await;
     let observer = certificates.observer(&node).await;
-    // If its connection were still opening, it would free a slot later, and nobody would have to make room.
+    // If its connection were still opening, it would free a slot later, and no other connection would have to be closed.
     observer.members().await.expect("answered");
     let mut silent = Vec::new();
     for _ in 0..64 {
@@ -86,7 +86,7 @@ async fn one_client_has_a_share_of_the_calls_and_the_node_a_bound() {
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     let details = error_details(&refused);
     assert_eq!(details.error_info().expect("ErrorInfo").reason, "TOO_MANY_CALLS");
-    assert!(details.retry_info().and_then(|info| info.retry_delay).is_some_and(|pause| !pause.is_zero()));
+    assert!(details.retry_info().and_then(|info| info.retry_delay).is_some_and(|delay| !delay.is_zero()));
 
     // Another client, a node in this case, is subject to the limit of the whole node.
     let third = observer.greeter().repeat(endless()).await.expect("begun");
@@ -97,7 +97,7 @@ async fn one_client_has_a_share_of_the_calls_and_the_node_a_bound() {
     );
     let http = observer.http(true).get(observer.url("/cluster/nodes")).send().await.expect("an answer");
     assert_eq!(http.status(), 503);
-    // Health checks are answered even when everything else is refused.
+    // Health checks get a response even when everything else is refused.
     for http2 in [false, true] {
         assert_eq!(livez(&anonymous, http2).await, Ok(200));
     }
@@ -132,21 +132,21 @@ async fn a_node_that_holds_all_the_calls_it_gets_is_evicted_all_the_same() {
     let node = TestNode::start(Binary::Node, certificates.config("c1").set("calls_max", "8")).await;
     let admin = certificates.client(&node, "admin").await;
     let mut thief = ClusterServiceClient::new(certificates.client(&node, "w1").await.channel);
-    let mut held = Vec::new();
+    let mut open_streams = Vec::new();
     let refused = loop {
         match thief.events(EventsRequest { follow: true }).await {
-            Ok(events) => held.push(events),
+            Ok(events) => open_streams.push(events),
             Err(refused) => break refused,
         }
     };
     assert_eq!(error_details(&refused).error_info().expect("ErrorInfo").reason, "OVERLOADED");
     let evict = EvictRequest { node_id: "w1".to_owned(), unknown_too: true };
     ClusterServiceClient::new(admin.channel.clone()).evict(evict).await.expect("evicted");
-    assert_eq!(held.len(), 4, "half of all");
+    assert_eq!(open_streams.len(), 4, "half of all");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_who_watch_health_without_end_leave_room_for_all_else() {
+async fn endless_anonymous_health_watches_do_not_block_other_calls() {
     let (certificates, node) = start(&[("rate_limit_enabled", "false"), ("calls_per_client_max", "1")]).await;
     let (anonymous, observer) = (certificates.anonymous(&node).await, certificates.observer(&node).await);
     let mut health = HealthClient::new(anonymous.channel.clone());
@@ -168,7 +168,7 @@ async fn strangers_who_watch_health_without_end_leave_room_for_all_else() {
     health.check(HealthCheckRequest::default()).await.expect("told");
     assert_eq!(livez(&anonymous, true).await, Ok(200));
     observer.awaits_sample("p2p_calls_refused_total{limit=\"watches\"}", 1.0).await;
-    // A watch that ends makes room for another.
+    // A watch that ends frees a slot for another watch.
     watches.pop();
     eventually("room for another", async || {
         let watch = health.watch(HealthCheckRequest::default()).await;
@@ -192,8 +192,8 @@ async fn a_client_that_guesses_tokens_is_rate_limited() {
     }
     let response = guess(5).await;
     assert_eq!(response.status(), 429);
-    let pause: u64 = response.headers()["retry-after"].to_str().expect("text").parse().expect("seconds");
-    assert!((1..=20).contains(&pause), "three a minute: {pause}");
+    let delay: u64 = response.headers()["retry-after"].to_str().expect("text").parse().expect("seconds");
+    assert!((1..=20).contains(&delay), "three a minute: {delay}");
     assert_eq!(livez(&anonymous, true).await, Ok(200), "who shows no token is served");
     let observer = certificates.observer(&node).await;
     observer.awaits_sample("p2p_authentication_blocked_total", 1.0).await;
@@ -208,13 +208,13 @@ async fn who_floods_with_invalid_tokens_is_refused_late_and_read_slowly() {
     let (http, url) = (anonymous.http(true), anonymous.url("/health"));
     let guess = || http.get(&url).bearer_auth("a.b.c").send();
     let flood = stream::repeat_with(guess).buffer_unordered(1000).for_each(async |_| ());
-    let seen = async {
+    let throttled = async {
         observer.awaits_sample("p2p_rate_limit_refusals_waiting", 1.0).await;
         observer.awaits_sample("p2p_connection_rests_total", 1.0).await;
     };
     tokio::select! {
         () = flood => {}
-        () = seen => {}
+        () = throttled => {}
     }
 }
 

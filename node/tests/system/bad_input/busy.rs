@@ -19,10 +19,10 @@ async fn start(key: &str, value: &str) -> (Certificates, TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_who_are_always_busy_keep_nobody_out() {
+async fn busy_anonymous_clients_keep_nobody_out() {
     // These settings prevent the node from sending any response body (RFC 9113 § 6.5.2, SETTINGS_INITIAL_WINDOW_SIZE).
     let no_window = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
-    for (what, path, more, settings, whole) in [
+    for (description, path, more, settings, whole) in [
         ("who read no answer", CHECK, &b""[..], &no_window[..], true),
         ("who never say what they ask", CHECK, b"", b"", false),
         ("who give themselves all the time", CHECK, FOR_EVER, b"", false),
@@ -42,7 +42,7 @@ async fn strangers_who_are_always_busy_keep_nobody_out() {
             Client::connect_without_identity(node.address, &ca),
             Client::connect_lazily(node.address, &ca, certificates.pair("admin")),
         ] {
-            eventually(&format!("room beside those {what}"), async || {
+            eventually(&format!("room beside those {description}"), async || {
                 let response = client.http(true).get(client.url("/livez")).send().await;
                 response.map(drop).map_err(|error| format!("{error:?}"))
             })
@@ -52,7 +52,7 @@ async fn strangers_who_are_always_busy_keep_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_does_not_choose_how_long_the_node_waits_for_its_question() {
+async fn an_anonymous_client_cannot_extend_the_timeout_for_its_request() {
     let (certificates, node) = start("rpc_default_timeout", "300ms").await;
     let mut client = Grpc::new(certificates.anonymous(&node).await.channel);
     client.ready().await.expect("connected");

@@ -40,13 +40,13 @@ async fn start_with(timeout: &str) -> (Certificates, TestNode, Client) {
 async fn respond(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> String {
     let mut response = Vec::new();
     let read = tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut response)).await;
-    // The connection may also end with a reset; what arrived before it counts.
+    // The connection may also end with a reset; the bytes that arrived before the reset are still valid.
     read.expect("the node closes the connection").ok();
     String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_neither_tls_nor_http_is_dropped_and_counted() {
+async fn traffic_that_is_neither_tls_nor_http_is_dropped_and_counted() {
     let (_certificates, node, observer) = start().await;
     for garbage in [&b"\x00\x01\x02\x03"[..], b"ssh-2.0\r\n", &[0xff; 4096]] {
         let mut tcp = TcpStream::connect(node.address).await.expect("connected");
@@ -62,7 +62,7 @@ async fn what_is_neither_tls_nor_http_is_dropped_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_http_is_told_to_use_https() {
+async fn plain_http_gets_a_hint_to_use_https() {
     let (_certificates, node, observer) = start().await;
     // Longer than one TCP segment: a reset must not discard the response.
     let long =
@@ -82,15 +82,15 @@ async fn plain_http_is_told_to_use_https() {
     // The same, as clients of HTTP/1.1 and HTTP/2 see it.
     let url = format!("http://{}/health", node.address);
     for builder in [reqwest::Client::builder(), reqwest::Client::builder().http2_prior_knowledge()] {
-        let seen = builder.no_proxy().build().expect("a client").get(&url).send().await;
-        let seen = seen.expect("an answer");
-        assert_eq!(seen.status(), 400);
-        assert!(seen.text().await.expect("a body").contains("use https://"));
+        let reply = builder.no_proxy().build().expect("a client").get(&url).send().await;
+        let reply = reply.expect("an answer");
+        assert_eq!(reply.status(), 400);
+        assert!(reply.text().await.expect("a body").contains("use https://"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_grpc_is_told_to_use_tls() {
+async fn plain_grpc_gets_a_hint_to_use_tls() {
     let (_certificates, node, observer) = start().await;
     let endpoint = format!("http://{}", node.address).parse().expect("an endpoint");
     let connection = p2p_client::Connection::connect(&p2p_client::ConnectOptions::new(endpoint)).await;
@@ -135,7 +135,7 @@ fn malformed(reason: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_breaks_the_rules_of_http_ends_its_connection_and_is_counted() {
+async fn invalid_http_ends_its_connection_and_is_counted() {
     let (certificates, node, observer) = start().await;
     // hyper accepts several times its limit if all of it arrives at once.
     let long = format!("GET /livez HTTP/1.1\r\nhost: x\r\ncookie: {}\r\n\r\n", "x".repeat(1_000_000));
@@ -157,7 +157,7 @@ async fn what_breaks_the_rules_of_http_ends_its_connection_and_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http_1_0_is_answered_although_its_head_may_be_short() {
+async fn http_1_0_gets_a_response_although_its_head_may_be_short() {
     let (certificates, node, _observer) = start().await;
     let mut tls = secured(&certificates, &node, b"http/1.0").await;
     tls.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await.expect("sent");
@@ -169,24 +169,24 @@ async fn http_1_0_is_answered_although_its_head_may_be_short() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pause_between_requests_is_no_slow_head() {
+async fn idle_time_between_requests_is_not_a_slow_head() {
     let (certificates, node, observer) = start_with("2s").await;
-    let mut kept = secured(&certificates, &node, b"http/1.1").await;
+    let mut connection = secured(&certificates, &node, b"http/1.1").await;
     let request = b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
     for _ in 0..2 {
-        kept.write_all(request).await.expect("sent");
+        connection.write_all(request).await.expect("sent");
         let mut status = [0; 12];
-        kept.read_exact(&mut status).await.expect("an answer");
+        connection.read_exact(&mut status).await.expect("an answer");
         assert_eq!(&status, b"HTTP/1.1 200");
         let mut rest = Vec::new();
         while !rest.ends_with(b"}") {
-            rest.push(kept.read_u8().await.expect("the rest of it"));
+            rest.push(connection.read_u8().await.expect("the rest of it"));
         }
-        // Pauses for as long as it takes the node to cut off a newer connection that stays silent.
+        // Waits for as long as it takes the node to cut off a newer connection that stays silent.
         respond(&mut secured(&certificates, &node, b"http/1.1").await).await;
     }
-    kept.write_all(&request[..30]).await.expect("sent");
-    assert_eq!(respond(&mut kept).await, "");
+    connection.write_all(&request[..30]).await.expect("sent");
+    assert_eq!(respond(&mut connection).await, "");
     observer.awaits_sample(&malformed("head_late"), 1.0).await;
 }
 

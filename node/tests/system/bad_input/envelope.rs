@@ -11,9 +11,9 @@ use prost::Message as _;
 use tokio::sync::mpsc::Sender;
 use tonic::Streaming;
 
-/// A frame that contains `block` and declares `said` as its uncompressed length.
-fn compressed(block: Vec<u8>, said: usize) -> GossipFrame {
-    let uncompressed_length = u32::try_from(said).expect("small");
+/// A frame that contains `block` and declares `declared_length` as its uncompressed length.
+fn compressed(block: Vec<u8>, declared_length: usize) -> GossipFrame {
+    let uncompressed_length = u32::try_from(declared_length).expect("small");
     GossipFrame { payload: Bytes::new(), lz4: block.into(), uncompressed_length }
 }
 
@@ -57,7 +57,7 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
         (seal(vec![0xff; MAX_FRAME].into(), Some(0)), "malformed", 1.0),
         // Larger than a frame may be; nobody reads it to the end.
         (GossipFrame { payload: vec![0; 2 * MAX_FRAME].into(), ..GossipFrame::default() }, "too_large", 1.0),
-        // Honestly declared and a valid message, but one that takes 50 times its length in memory.
+        // Honestly declared and a valid message, but the message takes 50 times its length in memory.
         (seal(nothings().into(), Some(0)), "bomb", 3.0),
     ];
     for (frame, reason, count) in lies {
@@ -70,14 +70,14 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
     node.logs("16777216 bytes, at most 4194304 are allowed").await;
     assert_eq!(sample(&observer.metrics().await, &refused("bomb")), Some(3.0));
 
-    // The cluster keeps working, even with the liar once it tells the truth, in a compressed frame that nobody asked for.
+    // The cluster keeps working, even with the liar once it sends valid data, in a compressed frame that nobody requested.
     let truth = liar.state_of("w9");
     let message = GossipMessage { kind: Some(states(truth.clone())) }.encode_to_vec();
     let frame = seal(message.into(), Some(0));
     assert!(!frame.lz4.is_empty());
     let (sender, _responses) = liar.gossip(&node, vec![liar.hello()]).await.expect("a stream");
     sender.send(frame).await.expect("sent");
-    // Look for w9's records rather than its state: it answers no probes, so it may have been declared down.
+    // Look for w9's records rather than its state: w9 responds to no probes, so it may have been declared down.
     let others = certificates.observer(&worker).await;
     for (at, observer) in [(&node, &observer), (&worker, &others)] {
         let (sender, mut responses) = liar.gossip(at, vec![liar.hello()]).await.expect("a stream");
@@ -87,7 +87,7 @@ async fn a_bomb_or_a_lying_length_ends_the_stream_and_nothing_else() {
             let frame = responses.message().await.expect("no error").expect("more");
             let message = open(frame).expect("honest");
             match GossipMessage::decode(&*message).expect("a message").kind {
-                Some(Kind::States(told)) if told.states.contains(&truth) => Ok(()),
+                Some(Kind::States(received)) if received.states.contains(&truth) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
@@ -119,9 +119,9 @@ async fn a_peer_that_lies_about_its_history_loses_only_that_stream() {
     let mut history = History::default();
     let [first, second] = [(); 2].map(|()| history.seal(message.clone(), Some(0)));
     let received = r#"p2p_gossip_frames_total{direction="received",kind="states",encoding="lz4"}"#;
-    let (kept, _frames, agrees) = offer_history(&honest, &node).await;
+    let (sender, _frames, agrees) = offer_history(&honest, &node).await;
     assert!(agrees);
-    kept.send(first).await.unwrap();
+    sender.send(first).await.unwrap();
     observer.awaits_sample(received, 1.0).await;
 
     // The frame refers to what only the other stream has carried.
@@ -131,7 +131,7 @@ async fn a_peer_that_lies_about_its_history_loses_only_that_stream() {
     observer.awaits_sample(&refused("lz4"), 1.0).await;
     while let Ok(Some(_)) = frames.message().await {}
 
-    kept.send(second).await.unwrap();
+    sender.send(second).await.unwrap();
     observer.awaits_sample(received, 2.0).await;
     assert_eq!(sample(&observer.metrics().await, &refused("lz4")), Some(1.0));
 }

@@ -1,4 +1,4 @@
-//! Nodes with a valid certificate that send too much, read nothing, or say nothing.
+//! Nodes with a valid certificate that send too much, read nothing, or send nothing.
 
 use super::{
     gossip::{Liar, framed, refused, states},
@@ -39,7 +39,7 @@ async fn start() -> Cluster {
 }
 
 impl Cluster {
-    /// Asserts that news spreads, calls are answered, and no member was declared down.
+    /// Asserts that news spreads, calls get responses, and no member was declared down.
     async fn is_undisturbed(&self) {
         let seed = self.c1.address.to_string();
         let newcomer = self.certificates.config("w2").seeds(&[&seed]);
@@ -87,7 +87,7 @@ async fn a_peer_that_floods_is_read_more_slowly_and_the_others_do_not_notice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_wait_take_no_more_room_than_what_was_sent() {
+async fn waiting_calls_take_no_more_memory_than_the_bytes_sent() {
     const CALLS: usize = 200;
     let cluster = start().await;
     let before = cluster.c1.resident_bytes();
@@ -121,7 +121,7 @@ async fn forged_records_without_end_are_looked_at_for_a_while_only() {
         sender.send(framed(forged)).await.expect("sent");
     }
     cluster.observer.awaits_sample(&refused("flood"), 1.0).await;
-    // Those that were admitted may still wait for their check.
+    // The admitted calls may still wait for their check.
     let looked_at = async || sample(&cluster.observer.metrics().await, &refused("owner")).expect("a count");
     eventually("the checks", async || match looked_at().await {
         500.0.. => Ok(()),
@@ -156,9 +156,9 @@ async fn a_peer_that_never_reads_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_checks_without_end_find_an_end_and_leave_room_for_gossip() {
+async fn endless_health_checks_are_ended_and_do_not_block_gossip() {
     const CALLS: usize = 20_000;
-    const HELD: usize = 1_024;
+    const BUFFERED_CALLS: usize = 1_024;
     let cluster = start().await;
     // The request message never arrives, and the timeout is practically infinite: a field whose name is not in HPACK's
     // table.
@@ -170,20 +170,20 @@ async fn health_checks_without_end_find_an_end_and_leave_room_for_gossip() {
         let frames: Vec<u8> = (0..500).flat_map(|_| raw.begin().1).collect();
         raw.send(&frames).await.expect("the connection goes on");
         // At the node's pace: on a busy machine, a backlog of thousands of calls outlasts a suspicion.
-        cluster.observer.awaits_sample(over, sent.saturating_sub(HELD) as f64).await;
+        cluster.observer.awaits_sample(over, sent.saturating_sub(BUFFERED_CALLS) as f64).await;
     }
     cluster.liar.gossip(&cluster.c1, vec![cluster.liar.hello()]).await.expect("the same node's gossip");
     cluster.is_undisturbed().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn peers_that_say_nothing_are_waited_for_in_vain_and_not_for_long() {
+async fn silent_peers_time_out_soon() {
     let cluster = start().await;
-    // A peer that opens a stream and does not say who it is.
+    // A peer that opens a stream and does not identify itself.
     let status = cluster.liar.gossip(&cluster.c1, Vec::new()).await.expect_err("no hello");
     assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "w9 sent no hello within 5s"));
     cluster.observer.awaits_sample(&refused("hello"), 1.0).await;
-    // A peer that accepts connections and never answers, listed as the first seed, before one that works.
+    // A peer that accepts connections and never responds, listed as the first seed, before a working seed.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = silent.local_addr().expect("an address").to_string();
     let config = cluster.certificates.config("w2").seeds(&[&address, &cluster.c1.address.to_string()]);

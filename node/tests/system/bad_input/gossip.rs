@@ -17,7 +17,7 @@ use p2p_proto::v1::{
     Revocation, RevocationBody, RevocationPositions, RevocationSegment, RevocationSegments,
     RevokeTokenRequest, ServiceMethod, ServiceRecord, ServiceState, StatesRequest, StreamingKind,
     TokenSigner, auth_service_client::AuthServiceClient, gossip_message::Kind,
-    gossip_service_client::GossipServiceClient, revocation::What, revoke_token_request::What as Asked,
+    gossip_service_client::GossipServiceClient, revocation::What, revoke_token_request::What as RevokeTarget,
 };
 use p2p_transport::connection::Connection;
 use p2p_types::{ClusterId, Epoch, Grant, NodeId};
@@ -171,21 +171,21 @@ async fn a_stolen_worker_cannot_publish_for_anybody_else_or_without_a_signature(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_stream_is_believed_when_it_tells_the_truth() {
+async fn the_same_stream_is_accepted_when_its_content_is_valid() {
     let (_certificates, node, observer, liar) = start().await;
     let truth = liar.state_of("w9");
     let question = Kind::StatesRequest(StatesRequest { owners: vec!["w9".to_owned()] });
     let frames = vec![liar.hello(), states(truth.clone()), question];
     let (_sender, mut responses) = liar.gossip(&node, frames).await.expect("a stream");
     // The node passes on what it has stored.
-    let told = loop {
+    let received = loop {
         let frame = responses.message().await.expect("no error").expect("more");
         let message = GossipMessage::decode(&*frame.payload).expect("a message");
-        if let Some(Kind::States(told)) = message.kind {
-            break told;
+        if let Some(Kind::States(received)) = message.kind {
+            break received;
         }
     };
-    assert_eq!(told.states, [truth]);
+    assert_eq!(received.states, [truth]);
     let metrics = observer.metrics().await;
     let refused = metrics.lines().filter(|line| line.starts_with("p2p_gossip_refused_total{"));
     assert!(refused.clone().count() > 5 && refused.clone().all(|line| line.ends_with(" 0")), "{metrics}");
@@ -225,13 +225,13 @@ async fn a_stolen_worker_cannot_publish_token_signers() {
     let state = liar.seal("w9", Epoch((UnixTime::now().as_secs() + 60) * 1_000), record);
     let (_sender, _responses) =
         liar.gossip(&node, vec![liar.hello(), states(state)]).await.expect("a stream");
-    // It publishes records, but answers no probes.
+    // It publishes records, but responds to no probes.
     observer.awaits_state("w9", MemberState::Down).await;
     assert_eq!(sample(&observer.metrics().await, "p2p_token_signers"), Some(1.0), "the coordinator's own");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stolen_worker_cannot_provide_what_it_was_not_granted() {
+async fn a_stolen_worker_cannot_provide_a_service_without_a_grant() {
     let (certificates, node, observer, _liar) = start().await;
     // As issued for a join token with --allow-service 'demo.*'.
     let grant = Some(Grant::parse(&["demo.*"]).expect("a grant"));
@@ -268,9 +268,9 @@ async fn a_stolen_worker_cannot_provide_what_it_was_not_granted() {
         liar.gossip(&node, vec![liar.hello(), states(state)]).await.expect("a stream");
     observer.awaits_sample(&refused("not_granted"), 1.0).await;
     observer.awaits_state("w8", MemberState::Down).await;
-    let shown = observer.members().await.expect("a list");
-    let shown = shown.iter().find(|member| member.node_id == "w8").expect("w8");
-    assert_eq!(shown.services, ["demo.Fine"]);
+    let members = observer.members().await.expect("a list");
+    let w8_member = members.iter().find(|member| member.node_id == "w8").expect("w8");
+    assert_eq!(w8_member.services, ["demo.Fine"]);
     for service in ["bank.Ledger", "grpc.health.v1.Health", "p2p.v1.Evil"] {
         let known = observer.providers(&format!("{service}/Do")).await.expect("a list");
         assert!(known.is_empty(), "{service}: {known:?}");
@@ -292,8 +292,8 @@ async fn a_stolen_worker_cannot_revoke_or_evict_anybody() {
         ];
         let signer = name.parse().expect("an id");
         let mut log = Segments::new(liar.cluster.clone());
-        let made = log.append(&signer, entries, now_ms, &liar.keyring(), &chain).expect("signed");
-        (*made[0]).clone()
+        let appended = log.append(&signer, entries, now_ms, &liar.keyring(), &chain).expect("signed");
+        (*appended[0]).clone()
     });
     let forged = RevocationSegments { segments: signed.to_vec() };
     let frames = vec![liar.hello(), Kind::Revocations(forged.clone())];
@@ -302,17 +302,17 @@ async fn a_stolen_worker_cannot_revoke_or_evict_anybody() {
 
     // Nor can it forge a segment under a number that the coordinator has used: that must not make the coordinator sign
     // all of its revocations again.
-    let mut admin_acts = AuthServiceClient::new(certificates.client(&node, "admin").await.channel);
-    let revoked = RevokeTokenRequest { what: Some(Asked::Jti("some-jti".to_owned())) };
-    admin_acts.revoke_token(revoked).await.expect("revoked");
+    let mut admin_auth = AuthServiceClient::new(certificates.client(&node, "admin").await.channel);
+    let revoked = RevokeTokenRequest { what: Some(RevokeTarget::Jti("some-jti".to_owned())) };
+    admin_auth.revoke_token(revoked).await.expect("revoked");
     let question = RevocationPositions { reply_wanted: true, ..RevocationPositions::default() };
     let question = Kind::RevocationPositions(question);
     let (_sender, mut responses) = liar.gossip(&node, vec![liar.hello(), question]).await.expect("a stream");
     let mut genuine = loop {
         let frame = responses.message().await.expect("no error").expect("more");
         let message = GossipMessage::decode(&*frame.payload).expect("a message");
-        if let Some(Kind::Revocations(told)) = message.kind {
-            break told.segments[0].clone();
+        if let Some(Kind::Revocations(received)) = message.kind {
+            break received.segments[0].clone();
         }
     };
     let mut body = RevocationBody::decode(&*genuine.body).expect("a body");
@@ -381,7 +381,7 @@ async fn a_hello_that_does_not_fit_is_refused_with_both_sides_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_too_old_is_told_the_upgrade_path_and_logged_once() {
+async fn a_node_that_is_too_old_gets_the_upgrade_path_and_is_logged_once() {
     let (_certificates, mut node, observer, liar) = start().await;
     let old = p2p_proto::v1::Hello { version: "0.10.0".into(), ..hello(&liar.cluster, &liar.life(), None) };
     let advice = "upgrade w9 to 0.11.0 first";
@@ -404,8 +404,8 @@ async fn a_node_that_was_refused_as_too_old_is_reported_and_never_confirms() {
     liar.gossip(&node, vec![Kind::Hello(old)]).await.expect_err("refused");
 
     let findings = admin.system().examine(ExamineRequest {}).await.unwrap().into_inner().findings;
-    let found = findings.iter().find(|finding| finding.check == "version_too_old").expect("a finding");
-    assert_eq!(found.subject, "w9");
+    let too_old = findings.iter().find(|finding| finding.check == "version_too_old").expect("a finding");
+    assert_eq!(too_old.subject, "w9");
     let evict = EvictRequest { node_id: "stolen".to_owned(), unknown_too: true };
     let evicted = ClusterServiceClient::new(admin.channel.clone()).evict(evict).await.unwrap().into_inner();
     assert_eq!((evicted.enforced, evicted.nodes, evicted.missing), (1, 2, vec!["w9".to_owned()]));

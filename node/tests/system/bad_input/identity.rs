@@ -1,4 +1,4 @@
-//! A node id used by two processes, a node whose state was restored from an old backup, and one that has expired.
+//! A node id used by two processes, a node whose state was restored from an old backup, and a node that has expired.
 
 use super::raw::Raw;
 use crate::support::{Binary, Certificates, Client, TestNode, eventually, sample};
@@ -49,7 +49,7 @@ async fn two_live_holders_of_one_id_raise_the_alarm_and_go_on_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_directory_restored_from_an_old_backup_comes_back_above_what_the_cluster_knows() {
+async fn a_node_restored_from_an_old_backup_returns_with_a_higher_epoch() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let observer = certificates.observer(&c1).await;
@@ -88,8 +88,8 @@ async fn a_state_directory_restored_from_an_old_backup_comes_back_above_what_the
     observer.awaits_state("w1", MemberState::Alive).await;
     let client = certificates.observer(&node).await;
     client.awaits_sample("p2p_gossip_identity_conflicts_total", 1.0).await;
-    let kept = fs::read_to_string(&file).expect("kept");
-    assert!(epoch_in(&kept) > known, "the next start is above it by itself: {kept}");
+    let stored = fs::read_to_string(&file).expect("kept");
+    assert!(epoch_in(&stored) > known, "the next start is above it by itself: {stored}");
     assert!(!node.log().contains("another live node holds"), "one restore is no duplicate");
 }
 

@@ -11,7 +11,7 @@
 //! | `responses` | responses that contradict the service's own descriptors |
 //! | `gossip` | forged records from a node with a valid certificate |
 //! | `envelope` | compressed frames that lie about their content |
-//! | `flood` | nodes that send too much, read nothing, or say nothing |
+//! | `flood` | nodes that send too much, read nothing, or send nothing |
 //! | `identity` | an id used by two processes, and a node restored from an old backup |
 //! | `raw` | support: HTTP/2 frames made by hand |
 

@@ -106,21 +106,21 @@ impl Raw {
     pub(crate) async fn send(&mut self, frames: &[u8]) -> Result<(), Option<u32>> {
         let ping = frame(PING, 0, 0, &[0; 8]);
         let sent = self.tls.write_all(&[frames, &ping].concat()).await;
-        let mut why = None;
+        let mut reason = None;
         // What the node sent before it closed can still be read, even if the write failed.
         loop {
             let mut head = [0; 9];
             if self.tls.read_exact(&mut head).await.is_err() {
-                return Err(why);
+                return Err(reason);
             }
             let mut payload = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
             if self.tls.read_exact(&mut payload).await.is_err() {
-                return Err(why);
+                return Err(reason);
             }
             match (head[3], head[4]) {
                 (PING, ACK) if sent.is_ok() => return Ok(()),
                 (RST_STREAM, _) if payload == REFUSED_STREAM.to_be_bytes() => self.refused += 1,
-                (GOAWAY, _) => why = payload[4..8].try_into().ok().map(u32::from_be_bytes),
+                (GOAWAY, _) => reason = payload[4..8].try_into().ok().map(u32::from_be_bytes),
                 _ => {}
             }
         }

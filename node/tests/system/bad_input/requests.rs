@@ -105,7 +105,7 @@ async fn a_head_over_the_limit_is_refused_in_both_protocols_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_speaks_grpc_otherwise_is_told_so() {
+async fn an_unsupported_form_of_grpc_gets_an_explanation() {
     let (_certificates, _node, admin) = start().await;
     let hello = |http2: bool, kind: &str| {
         let call = admin.http(http2).post(admin.url("/demo.v1.Greeter/SayHello"));
@@ -131,7 +131,7 @@ async fn what_speaks_grpc_otherwise_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_is_unauthenticated_and_that_is_counted() {
+async fn an_anonymous_client_is_unauthenticated_and_counted() {
     let (certificates, node, admin) = start().await;
     let anonymous = certificates.anonymous(&node).await;
     let statuses = [

@@ -11,9 +11,9 @@ const CANCEL: u32 = 8;
 
 /// The frames of a call that is cancelled right after it was opened, with or without a request message.
 fn begin_and_take_back(raw: &mut Raw, whole: bool) -> Vec<u8> {
-    let (stream, begun) = raw.begin();
+    let (stream, opening) = raw.begin();
     let request = if whole { frame(DATA, END_STREAM, stream, &[0; 5]) } else { Vec::new() };
-    [begun, request, frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())].concat()
+    [opening, request, frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())].concat()
 }
 
 /// Starts a node with a greeter, and issues a token for it whose subject is not rate-limited.
@@ -37,26 +37,26 @@ async fn calls_that_are_taken_back_without_end_cost_their_connection_and_nobody_
     let (certificates, node, token) = start().await;
     let (admin, observer) = (certificates.client(&node, "admin").await, certificates.observer(&node).await);
     let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
-    let mut begun = 0;
+    let mut started = 0;
     // Below the frame limits of the libraries, but enough that the last calls of a round wait for the node.
     loop {
         let frames: Vec<u8> = (0..100).flat_map(|nth| begin_and_take_back(&mut raw, nth % 2 == 0)).collect();
         if raw.send(&frames).await.is_err() {
             break;
         }
-        begun += 100;
-        assert!(begun < 20_000, "it is never cut off");
-        if begun % 500 == 0 {
+        started += 100;
+        assert!(started < 20_000, "it is never cut off");
+        if started % 500 == 0 {
             admin.hello("you").await.expect("greeted");
         }
     }
-    assert!(begun >= 1000, "cut off after {begun} calls");
+    assert!(started >= 1000, "cut off after {started} calls");
     observer.awaits_sample(ENDED, 1.0).await;
     // The cancelled calls are gone, and the same client may connect again.
     eventually("no call under way", async || {
         let metrics = observer.metrics().await;
         match crate::support::sample(&metrics, "p2p_calls_under_way") {
-            // The call that asks does not count: metrics are exempt from the limit.
+            // The request for the metrics is not counted: metrics are exempt from the limit.
             Some(0.0) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -73,9 +73,9 @@ async fn calls_that_are_taken_back_before_they_are_looked_at_end_their_connectio
     let observer = certificates.observer(&node).await;
     let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
     let frames: Vec<u8> = (0..10_000).flat_map(|_| begin_and_take_back(&mut raw, false)).collect();
-    let why = tokio::time::timeout(TIMEOUT, raw.send(&frames)).await.expect("closed");
+    let reason = tokio::time::timeout(TIMEOUT, raw.send(&frames)).await.expect("closed");
     // If the connection was reset, the error code may be lost.
-    assert_matches!(why, Err(None | Some(ENHANCE_YOUR_CALM)));
+    assert_matches!(reason, Err(None | Some(ENHANCE_YOUR_CALM)));
     observer.awaits_sample(ENDED, 1.0).await;
     certificates.client(&node, "admin").await.hello("you").await.expect("greeted");
 }
@@ -105,26 +105,26 @@ async fn three_rounds_of_timed_out_calls_can_arrive_together() {
 
 /// The frames of a call that the node itself has to reset: a window beyond 2^31-1 is a stream error (RFC 9113 § 6.9.1).
 fn begin_and_break(raw: &mut Raw) -> Vec<u8> {
-    let (stream, begun) = raw.begin();
-    [begun, frame(WINDOW_UPDATE, 0, stream, &0x7fff_ffff_u32.to_be_bytes())].concat()
+    let (stream, opening) = raw.begin();
+    [opening, frame(WINDOW_UPDATE, 0, stream, &0x7fff_ffff_u32.to_be_bytes())].concat()
 }
 
 /// "MadeYouReset" (CVE-2025-8671): the client provokes the node into resetting the calls.
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_the_node_is_made_to_take_back_count_the_same() {
+async fn resets_that_a_client_provokes_count_towards_the_same_limit() {
     let (certificates, node, token) = start().await;
     let observer = certificates.observer(&node).await;
     let mut raw = Raw::connect(&certificates, node.address, HELLO, &bearer(&token)).await;
-    let mut begun = 0;
+    let mut started = 0;
     loop {
         let frames = begin_and_break(&mut raw);
         if raw.send(&frames).await.is_err() {
             break;
         }
-        begun += 1;
-        assert!(begun < 20_000, "it is never cut off");
+        started += 1;
+        assert!(started < 20_000, "it is never cut off");
     }
-    assert!(begun >= 1000, "cut off after {begun} calls");
+    assert!(started >= 1000, "cut off after {started} calls");
     observer.awaits_sample(ENDED, 1.0).await;
     certificates.client(&node, "admin").await.hello("you").await.expect("greeted");
 }

@@ -70,7 +70,7 @@ fn descriptors_with(methods: &[String]) -> Vec<u8> {
     FileDescriptorSet { file: vec![file] }.encode_to_vec()
 }
 
-/// A service that misbehaves as the request asks.
+/// A service that misbehaves as the request specifies.
 #[derive(Clone, Debug)]
 struct Rogue;
 
@@ -97,19 +97,19 @@ impl tower::Service<http::Request<Body>> for Rogue {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         Box::pin(async move {
-            let asked = request.into_body().collect().await.expect("a request").to_bytes();
-            let asked = |word: &str| asked.ends_with(word.as_bytes());
-            let body = if asked("garbage") {
+            let body_bytes = request.into_body().collect().await.expect("a request").to_bytes();
+            let is_requested = |keyword: &str| body_bytes.ends_with(keyword.as_bytes());
+            let body = if is_requested("garbage") {
                 framed(b"\x0a\xff")
-            } else if asked("wide") {
+            } else if is_requested("wide") {
                 framed(&[0x0a, 0].repeat(ITEMS))
-            } else if asked("lie") {
+            } else if is_requested("lie") {
                 Bytes::from_static(b"\0\0\xff\xff\xff")
             } else {
                 framed(b"")
             };
             let mut trailers = http::HeaderMap::new();
-            if !asked("silent") {
+            if !is_requested("silent") {
                 trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
             }
             let frames = [Frame::data(body), Frame::trailers(trailers)].map(Ok::<_, !>);
@@ -140,8 +140,8 @@ fn a_service_with_more_methods_than_a_node_publishes_is_refused_by_name() {
         NodeBuilder::new(config.clone()).add_service(Rogue, &descriptors_with(&methods))
     };
     add(512).expect("as many as there may be");
-    let why = add(513).expect_err("one more").to_string();
-    assert!(why.contains("rogue.v1.Rogue has 513 methods") && why.contains("at most 512"), "{why}");
+    let reason = add(513).expect_err("one more").to_string();
+    assert!(reason.contains("rogue.v1.Rogue has 513 methods") && reason.contains("at most 512"), "{reason}");
 }
 
 async fn memory(client: &Client) -> u64 {
@@ -149,12 +149,12 @@ async fn memory(client: &Client) -> u64 {
     metrics.into_inner().process_resident_memory_bytes
 }
 
-async fn get(client: &Client, what: &str) -> Result<CallResponse, Status> {
-    client.call("rogue.v1.Rogue/Get", "", &format!("{{\"what\": \"{what}\"}}")).await
+async fn get(client: &Client, behaviour: &str) -> Result<CallResponse, Status> {
+    client.call("rogue.v1.Rogue/Get", "", &format!("{{\"what\": \"{behaviour}\"}}")).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_does_not_fit_is_a_fault_of_its_provider_and_costs_little() {
+async fn an_invalid_response_is_a_fault_of_its_provider_and_costs_little() {
     let certificates = Certificates::new(&["c1:coordinator", "r1:worker"]);
     let entry = TestNode::start(Binary::Node, certificates.config("c1")).await;
     let (_home, rogue) = start_rogue(&certificates, &entry).await;
@@ -164,13 +164,13 @@ async fn an_answer_that_does_not_fit_is_a_fault_of_its_provider_and_costs_little
     let response = get(&admin, "nothing wrong").await.expect("answered");
     assert_eq!(response.result, Some(CallResult::Json("{\"items\":[]}".to_owned())));
     let before = memory(&admin).await;
-    for (what, code, reason, text) in [
+    for (behaviour, code, reason, text) in [
         ("garbage", Code::Internal, "PROVIDER_GARBLED", "not a rogue.v1.Out message"),
         ("wide", Code::ResourceExhausted, "TOO_LARGE", "rpc_max_message_bytes"),
     ] {
-        let status = get(&admin, what).await.expect_err(what);
-        assert_eq!(status.code(), code, "{what}: {status}");
-        assert!(status.message().contains(text), "{what}: {status}");
+        let status = get(&admin, behaviour).await.expect_err(behaviour);
+        assert_eq!(status.code(), code, "{behaviour}: {status}");
+        assert!(status.message().contains(text), "{behaviour}: {status}");
         assert_eq!(error_details(&status).error_info().expect("ErrorInfo").reason, reason);
         admin.awaits_sample(&format!("p2p_generic_call_faults_total{{reason=\"{reason}\"}}"), 1.0).await;
     }
@@ -178,10 +178,10 @@ async fn an_answer_that_does_not_fit_is_a_fault_of_its_provider_and_costs_little
     let grown = memory(&admin).await.saturating_sub(before);
     println!("bad input: {grown} bytes more after an answer of {ITEMS} messages with {FIELDS} fields");
     assert!(grown < 128 * 1024 * 1024, "{grown}");
-    for (what, text) in [("lie", "not a single gRPC message"), ("silent", "no gRPC status")] {
-        let response = get(&admin, what).await.expect("answered");
-        let Some(CallResult::Error(error)) = response.result else { panic!("{what}: {response:?}") };
-        assert!(error.message.contains(text), "{what}: {}", error.message);
+    for (behaviour, text) in [("lie", "not a single gRPC message"), ("silent", "no gRPC status")] {
+        let response = get(&admin, behaviour).await.expect("answered");
+        let Some(CallResult::Error(error)) = response.result else { panic!("{behaviour}: {response:?}") };
+        assert!(error.message.contains(text), "{behaviour}: {}", error.message);
     }
     rogue.shutdown().await;
 }

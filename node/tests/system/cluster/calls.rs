@@ -7,7 +7,7 @@ use tonic::{Code, Request};
 const ADMIN: &str = "spiffe://test/admin/admin";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_arrives_as_sent_and_its_answer_as_given() {
+async fn a_request_and_its_response_arrive_unchanged() {
     let cluster = Cluster::start_open().await;
     println!("join: three processes see and route to each other within {:?}", cluster.joined);
     for (entry, caller) in [(&cluster.c1, ADMIN), (&cluster.w1, NAMELESS), (&cluster.g1, ADMIN)] {
@@ -34,7 +34,7 @@ async fn a_call_arrives_as_sent_and_its_answer_as_given() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_but_a_node_can_say_for_whom_it_calls() {
+async fn only_a_node_can_forward_a_caller() {
     let cluster = Cluster::start().await;
     // A worker cannot vouch for the admin, and the forged coordinator does not help.
     for (entry, expected) in
@@ -52,9 +52,9 @@ async fn nobody_but_a_node_can_say_for_whom_it_calls() {
             forged.metadata_mut().insert(name, value.parse().expect("a value"));
         }
         let reply = client.greeter().say_hello(forged).await;
-        let seen =
+        let actual =
             reply.as_ref().map(|reply| reply.get_ref().caller.as_str()).map_err(|status| status.code());
-        assert_eq!(seen, expected, "through {}", entry.config.name);
+        assert_eq!(actual, expected, "through {}", entry.config.name);
     }
 
     let anonymous = cluster.certificates.anonymous(&cluster.w1).await;

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leaving_node_finishes_its_calls_and_is_shown_as_left() {
+async fn a_leaving_node_finishes_its_calls_and_is_listed_as_left() {
     let mut cluster = Cluster::start_open().await;
     let through_entry = cluster.admin(&cluster.w1).await;
     let direct = cluster.admin(&cluster.g1).await;
@@ -130,7 +130,7 @@ async fn a_second_signal_ends_the_node_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_say_nothing_do_not_hold_up_a_shutdown() {
+async fn silent_clients_do_not_delay_a_shutdown() {
     let certificates = Certificates::new(&["w1:worker"]);
     let mut config = certificates.config("w1");
     for key in ["tls_handshake_timeout", "http_preface_timeout", "shutdown_grace"] {
@@ -156,7 +156,7 @@ async fn served_certificate(node: &TestNode, certificates: &Certificates) -> Vec
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hangup_puts_new_certificates_in_force_and_leaves_streams_open() {
+async fn a_hangup_loads_new_certificates_and_leaves_streams_open() {
     let certificates = Certificates::new(&["g1:worker"]);
     let mut node = TestNode::start(Binary::Greeter, certificates.config("g1")).await;
     let client = certificates.client(&node, "admin").await;

@@ -44,15 +44,15 @@ async fn a_slow_reader_slows_the_writer_and_both_nodes_of_a_hop_stay_small() {
     let mut replies = client.greeter().chat(requests).await.expect("begun").into_inner();
 
     // Nobody reads, so the writer stalls long before it has sent everything.
-    let mut seen = 0;
+    let mut previous = 0;
     crate::support::eventually("the writer stands still", async || {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let now = sent.load(Ordering::Relaxed);
-        let before = std::mem::replace(&mut seen, now);
+        let before = std::mem::replace(&mut previous, now);
         if now > 0 && now == before { Ok(()) } else { Err(format!("{now} messages were sent")) }
     })
     .await;
-    assert!(seen < MESSAGES, "all {seen} messages were taken though nobody reads");
+    assert!(previous < MESSAGES, "all {previous} messages were taken though nobody reads");
 
     let mut most = [0_u64; 2];
     let mut read = 0;
@@ -65,7 +65,7 @@ async fn a_slow_reader_slows_the_writer_and_both_nodes_of_a_hop_stay_small() {
             for (most, (now, before)) in most.iter_mut().zip(resident().into_iter().zip(before)) {
                 *most = now.saturating_sub(before).max(*most);
             }
-            // Slower than the writer, which is therefore held back all the time.
+            // Slower than the writer, which is therefore under backpressure all the time.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

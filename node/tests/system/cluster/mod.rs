@@ -8,7 +8,7 @@
 //! | `lifecycle` | joining, leaving, crashing, returning, and new certificates |
 //! | `memory` | slow readers, and the memory of the nodes in between |
 //! | `renewal` | certificates that renew, recover, expire and are replaced during calls |
-//! | `sessions` | connections between nodes that outlive their certificates, and those that must not |
+//! | `sessions` | connections between nodes that outlive their certificates, and connections that must not |
 
 mod calls;
 mod events;

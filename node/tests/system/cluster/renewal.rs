@@ -41,8 +41,8 @@ pub(super) async fn coordinator(certificates: &Certificates) -> TestNode {
 
 async fn expiry(observer: &Client, node: &str) -> i64 {
     let members = observer.members().await.expect("a list");
-    let found = members.iter().find(|member| member.node_id == node).expect("a member");
-    found.cert_expires_at.as_ref().expect("a time").seconds
+    let listed = members.iter().find(|member| member.node_id == node).expect("a member");
+    listed.cert_expires_at.as_ref().expect("a time").seconds
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -201,13 +201,13 @@ async fn nobody_but_a_worker_itself_renews_its_certificate() {
     use p2p_proto::v1::{RenewRequest, enrollment_service_client::EnrollmentServiceClient};
     let cluster = Cluster::start().await;
     let request = || RenewRequest { csr: vec![1].into() };
-    for (client, says) in [
+    for (client, expected) in [
         (cluster.certificates.anonymous(&cluster.c1).await, "needs a client certificate"),
         (cluster.admin(&cluster.c1).await, "it requires a node's certificate"),
         (cluster.certificates.client(&cluster.c1, "c1").await, "is not DER-encoded PKCS #10"),
     ] {
         let status =
             EnrollmentServiceClient::new(client.channel).renew(request()).await.expect_err("refused");
-        assert!(status.message().contains(says), "{status}");
+        assert!(status.message().contains(expected), "{status}");
     }
 }

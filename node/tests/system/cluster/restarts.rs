@@ -78,7 +78,7 @@ async fn a_worker_finds_one_that_stopped_before_it_without_a_coordinator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_http1_client_is_told_to_close_before_a_request_fails() {
+async fn a_busy_http1_client_gets_connection_close_before_a_request_fails() {
     let cluster = cluster(false).await;
     let client = cluster.admin(&cluster.w1).await;
     let http = client.http(false);

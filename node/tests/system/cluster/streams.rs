@@ -79,7 +79,7 @@ fn with_deadline<T>(message: T) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadline_is_kept_by_the_node_when_the_client_does_not() {
+async fn the_node_enforces_a_deadline_when_the_client_does_not() {
     let cluster = Cluster::start_open().await;
     let mut greeter = unhurried_greeter(&cluster, &cluster.w1).await;
 

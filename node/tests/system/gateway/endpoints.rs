@@ -12,7 +12,7 @@ use tokio::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_tells_strangers_one_word_and_members_the_reasons() {
+async fn health_gives_anonymous_clients_only_the_status_and_members_the_reasons() {
     let Setup { admin, anonymous, .. } = &start().await;
     for http2 in [false, true] {
         assert_eq!(json_of(get(anonymous, http2, "/livez").await).await, json!({"status": "alive"}));
@@ -36,7 +36,7 @@ async fn a_node_that_stops_is_not_ready() {
     let certificates = Certificates::new(&["w1:worker"]);
     let mut node = TestNode::start(Binary::Node, certificates.config("w1")).await;
     // Requests in progress: only the last line of each is missing.
-    let mut asked = Vec::new();
+    let mut streams = Vec::new();
     for path in ["/readyz", "/health"] {
         let tls = tokio_rustls::TlsConnector::from(certificates.tls_client(None, &[b"http/1.1"]));
         let tcp = TcpStream::connect(node.address).await.expect("connected");
@@ -44,7 +44,7 @@ async fn a_node_that_stops_is_not_ready() {
             tls.connect("localhost".try_into().expect("a name"), tcp).await.expect("a handshake");
         let head = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n");
         stream.write_all(head.as_bytes()).await.expect("sent");
-        asked.push(stream);
+        streams.push(stream);
     }
     node.signal(Signal::TERM);
     eventually("no new connections", async || match TcpStream::connect(node.address).await {
@@ -52,7 +52,7 @@ async fn a_node_that_stops_is_not_ready() {
         Err(_refused) => Ok(()),
     })
     .await;
-    for mut stream in asked {
+    for mut stream in streams {
         stream.write_all(b"\r\n").await.expect("sent");
         let mut response = String::new();
         stream.read_to_string(&mut response).await.ok();
@@ -63,7 +63,7 @@ async fn a_node_that_stops_is_not_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_alone_that_should_not_be_is_degraded() {
+async fn a_node_that_lacks_its_expected_peers_is_degraded() {
     let certificates = Certificates::new(&["w1:worker"]);
     // Nobody listens on the discard port.
     let node = TestNode::start(Binary::Node, certificates.config("w1").seeds(&["127.0.0.1:9"])).await;
@@ -73,7 +73,7 @@ async fn a_node_alone_that_should_not_be_is_degraded() {
     let health = json_of(response).await;
     assert_eq!(health["status"], "degraded");
     assert!(
-        health["reasons"][0].as_str().is_some_and(|why| why.contains("coordinator_addresses")),
+        health["reasons"][0].as_str().is_some_and(|reason| reason.contains("coordinator_addresses")),
         "{health}"
     );
 }
@@ -121,7 +121,7 @@ async fn the_list_of_nodes_has_the_keys_of_the_contract() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_fit_an_endpoint_is_said_in_http() {
+async fn an_invalid_request_to_an_endpoint_gets_an_http_error() {
     let Setup { admin, .. } = &start().await;
     for http2 in [false, true] {
         let http = admin.http(http2);
@@ -170,16 +170,17 @@ async fn options_of_everything_are_the_methods_of_all_endpoints() {
 async fn the_list_of_nodes_is_filtered_and_comes_in_pages() {
     let cluster = Cluster::start().await;
     let admin = &cluster.admin(&cluster.w1).await;
-    let ask = async |query: &str| json_of(get(admin, true, &format!("/cluster/nodes?{query}")).await).await;
+    let list_nodes =
+        async |query: &str| json_of(get(admin, true, &format!("/cluster/nodes?{query}")).await).await;
     let ids = |list: &Value| -> Vec<String> {
         let items = list["items"].as_array().expect("items").iter();
         items.map(|item| item["node_id"].as_str().expect("an id").to_owned()).collect()
     };
-    assert_eq!(ids(&ask("role=worker").await), ["g1", "w1"]);
-    assert_eq!(ids(&ask("state=down,left").await), Vec::<String>::new());
-    let first = ask("limit=2").await;
+    assert_eq!(ids(&list_nodes("role=worker").await), ["g1", "w1"]);
+    assert_eq!(ids(&list_nodes("state=down,left").await), Vec::<String>::new());
+    let first = list_nodes("limit=2").await;
     assert_eq!((ids(&first), &first["next"]), (vec!["c1".to_owned(), "g1".to_owned()], &json!("g1")));
-    let last = ask("limit=2&after=g1").await;
+    let last = list_nodes("limit=2&after=g1").await;
     assert_eq!((ids(&last), last.get("next")), (vec!["w1".to_owned()], None));
     let wrong = get(admin, true, "/cluster/nodes?stat=alive").await;
     let problem = assert_problem(wrong, 400, "INVALID_ARGUMENT").await;
@@ -187,7 +188,7 @@ async fn the_list_of_nodes_is_filtered_and_comes_in_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readiness_tells_each_check_to_those_who_ask() {
+async fn readiness_lists_each_check_on_request() {
     let Setup { anonymous, .. } = &start().await;
     let ready = json_of(get(anonymous, false, "/readyz?verbose").await).await;
     assert_eq!(ready, json!({"status": "ready", "checks": {"serving": "ok", "cluster": "ok"}}));

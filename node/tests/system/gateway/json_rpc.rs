@@ -63,7 +63,7 @@ async fn json_rpc_calls_any_unary_method() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_not_answered_takes_no_other_answers_along() {
+async fn a_call_without_a_response_does_not_lose_the_other_responses() {
     let cluster = Cluster::start_with(|config| config.set("rpc_default_timeout", "1s")).await;
     let admin = &cluster.admin(&cluster.c1).await;
     let hello = call(json!(1), "demo.v1.Greeter/SayHello", json!({"name": "you"}));
@@ -120,7 +120,7 @@ async fn json_rpc_keeps_ids_and_the_target_node_and_runs_no_array() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn json_rpc_serves_what_stock_libraries_send() {
+async fn json_rpc_serves_the_requests_of_stock_libraries() {
     let cluster = Cluster::start().await;
     let admin = &cluster.admin(&cluster.w1).await;
     let send = async |media: &str| {

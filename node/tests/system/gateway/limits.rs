@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_rate_limit_answers_with_the_pause_in_both_protocols() {
+async fn the_rate_limit_returns_the_retry_delay_in_both_protocols() {
     let certificates = Certificates::new(&["g1:worker"]);
     // The limit is one request per minute, so only the burst passes, however slow the test is.
     let config =
@@ -28,20 +28,20 @@ async fn the_rate_limit_answers_with_the_pause_in_both_protocols() {
     }
     assert_eq!(refused.len(), 10, "the burst is 20");
     for response in refused {
-        let pause: u64 = response.headers()["retry-after"].to_str().expect("text").parse().expect("seconds");
-        assert!((1..=60).contains(&pause), "{pause}");
+        let delay: u64 = response.headers()["retry-after"].to_str().expect("text").parse().expect("seconds");
+        assert!((1..=60).contains(&delay), "{delay}");
         assert_problem(response, 429, "RATE_LIMITED").await;
     }
 
     // gRPC calls use the same budget.
     let status = admin.call("p2p.v1.SystemService/Echo", "", "{}").await.expect_err("refused");
     assert_eq!(status.code(), Code::ResourceExhausted);
-    let pause = error_details(&status).retry_info().and_then(|info| info.retry_delay).expect("RetryInfo");
-    assert!(pause.as_secs() < 61 && pause.as_millis() > 0, "{pause:?}");
+    let delay = error_details(&status).retry_info().and_then(|info| info.retry_delay).expect("RetryInfo");
+    assert!(delay.as_secs() < 61 && delay.as_millis() > 0, "{delay:?}");
     let pushback =
         status.metadata().get("grpc-retry-pushback-ms").expect("a trailer").to_str().expect("text");
     let pushback: u128 = pushback.parse().expect("milliseconds");
-    assert_eq!(pushback, pause.as_micros().div_ceil(1000));
+    assert_eq!(pushback, delay.as_micros().div_ceil(1000));
     admin.awaits_sample("p2p_rate_limited_requests_total{class=\"rpc\"}", 11.0).await;
     // Other clients and other classes have their own budgets.
     let observer = certificates.observer(&node).await;
@@ -60,7 +60,7 @@ async fn a_batch_is_charged_for_each_of_its_calls() {
     let echo = |id: usize| call(json!(id), "p2p.v1.SystemService/Echo", json!({"message": "x"}));
     let silent = json!({"jsonrpc": "2.0", "method": "p2p.v1.SystemService/Echo"});
     let mut calls: Vec<Value> = (0..30).map(echo).collect();
-    // A notification counts, too.
+    // A notification counts towards the limit, too.
     calls[0] = silent.clone();
     let responses = rpc(admin, Value::Array(calls)).await;
     let responses = responses.as_array().expect("a batch");
@@ -72,7 +72,7 @@ async fn a_batch_is_charged_for_each_of_its_calls() {
     }
     let refused = &responses[28]["error"];
     assert_eq!((&refused["code"], &refused["data"]["reason"]), (&json!(-32008), &json!("RATE_LIMITED")));
-    assert!(refused["data"]["retry_after_ms"].as_u64().is_some_and(|pause| pause > 0), "{refused}");
+    assert!(refused["data"]["retry_after_ms"].as_u64().is_some_and(|delay| delay > 0), "{refused}");
     admin.awaits_sample("p2p_rate_limited_requests_total{class=\"rpc\"}", 10.0).await;
     assert_problem(post(admin, silent.to_string()).await, 429, "RATE_LIMITED").await;
 }

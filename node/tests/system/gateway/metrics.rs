@@ -62,7 +62,7 @@ async fn metrics_come_in_both_formats_and_every_family_is_described() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_can_be_closed_to_strangers() {
+async fn metrics_can_be_closed_to_anonymous_clients() {
     let certificates = Certificates::new(&["w1:worker"]);
     let config = certificates.config("w1").set("metrics_require_auth", "true");
     let node = TestNode::start(Binary::Node, config).await;
@@ -73,7 +73,7 @@ async fn metrics_can_be_closed_to_strangers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_who_only_seems_to_be_on_loopback_gets_metrics_only_if_they_are_opened() {
+async fn an_anonymous_client_that_only_seems_local_gets_metrics_only_if_they_are_opened() {
     for (required, expected) in [("null", 401), ("false", 200)] {
         let certificates = Certificates::new(&["w1:worker"]);
         let config = certificates.config("w1").set("metrics_require_auth", required);
@@ -111,7 +111,7 @@ async fn metrics_are_packed_for_those_who_take_gzip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_show_the_way_to_each_zone_and_whether_this_node_gets_answers() {
+async fn metrics_report_the_path_to_each_zone_and_whether_this_node_gets_responses() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let c1 = TestNode::start(Binary::Node, certificates.config("c1").set("zone", "east")).await;
     let seed = c1.address.to_string();
@@ -128,7 +128,7 @@ async fn metrics_show_the_way_to_each_zone_and_whether_this_node_gets_answers() 
         Some(0.0),
         "only this node is there"
     );
-    // With nobody else to ask, the node cannot know that the other one is to blame.
+    // Without a third node to compare with, the node cannot know that its peer is at fault.
     w1.signal(Signal::STOP);
     observer.awaits_sample("p2p_gossip_local_health", 3.0).await;
 }

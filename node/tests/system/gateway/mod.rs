@@ -43,7 +43,7 @@ async fn get(client: &Client, http2: bool, path: &str) -> Response {
     client.http(http2).get(client.url(path)).send().await.expect("an answer")
 }
 
-/// What an admin is answered who sends `request` as it is, over HTTP/1.1, until the node closes the connection.
+/// Sends `request` verbatim as an admin over HTTP/1.1, and returns the response, read until the node closes the connection.
 async fn raw(certificates: &Certificates, node: &TestNode, request: &str) -> String {
     let tls = tokio_rustls::TlsConnector::from(certificates.tls_client(Some("admin"), &[b"http/1.1"]));
     let tcp = TcpStream::connect(node.address).await.expect("connected");

@@ -29,7 +29,7 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
     if !kinds.iter().any(fits) {
         return Err(format!("{value} is no {kinds:?}"));
     }
-    if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {
+    if schema["enum"].as_array().is_some_and(|variants| !variants.contains(value)) {
         return Err(format!("{value} is none of {}", schema["enum"]));
     }
     for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -43,7 +43,7 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_answered_is_what_the_openapi_document_says() {
+async fn responses_conform_to_the_openapi_document() {
     let Setup { admin, anonymous, .. } = &start().await;
     let document = json_of(get(anonymous, true, "/openapi.json").await).await;
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
@@ -93,7 +93,7 @@ async fn what_is_answered_is_what_the_openapi_document_says() {
                 assert!(schema.is_object(), "{path}: {status} with {media} is not in the document");
                 let text = reply.text().await.expect("text");
                 let value = serde_json::from_str(&text).unwrap_or(Value::String(text));
-                conforms(&document, schema, &value).unwrap_or_else(|why| panic!("{path}: {why}"));
+                conforms(&document, schema, &value).unwrap_or_else(|reason| panic!("{path}: {reason}"));
             }
         }
     }

@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use reqwest::{Method, StatusCode};
 use serde_json::json;
 
-/// The endpoints behind most of the page, and a word in each response that only authorized callers may see.
+/// The endpoints behind most of the page, and a text in each response that only authorized callers may see.
 const DATA: [(&str, &str); 3] =
     [("/cluster/nodes", "NodeList"), ("/cluster/events", "EventList"), ("/health", "cluster_id")];
 
@@ -50,22 +50,22 @@ async fn the_page_is_for_everybody_and_runs_nothing_but_its_own_script() {
 async fn the_page_is_packed_for_browsers_and_refused_to_those_who_take_no_html() {
     let Setup { anonymous, .. } = &start().await;
     let http = anonymous.http(true);
-    let ask = async |method: Method, name: &str, value: &str| {
+    let send = async |method: Method, name: &str, value: &str| {
         http.request(method, anonymous.url("/ui")).header(name, value).send().await.expect("an answer")
     };
-    let plain = ask(Method::GET, "accept", "text/html,*/*;q=0.8").await;
+    let plain = send(Method::GET, "accept", "text/html,*/*;q=0.8").await;
     assert!(plain.headers().get("content-encoding").is_none());
     let length = plain.bytes().await.expect("a page").len();
-    let packed = ask(Method::GET, "accept-encoding", "gzip, deflate, br, zstd").await;
+    let packed = send(Method::GET, "accept-encoding", "gzip, deflate, br, zstd").await;
     assert_eq!(
         (&packed.headers()["content-encoding"], &packed.headers()["vary"]),
         (&"gzip".parse().expect("text"), &"accept-encoding".parse().expect("text"))
     );
     assert!(packed.bytes().await.expect("a page").len() < length / 2);
-    let head = ask(Method::HEAD, "accept", "*/*").await;
+    let head = send(Method::HEAD, "accept", "*/*").await;
     assert_eq!(head.headers()["content-length"], length.to_string().as_str());
-    assert_problem(ask(Method::GET, "accept", "application/json").await, 406, "NOT_ACCEPTABLE").await;
-    assert_problem(ask(Method::POST, "accept", "*/*").await, 405, "METHOD_NOT_ALLOWED").await;
+    assert_problem(send(Method::GET, "accept", "application/json").await, 406, "NOT_ACCEPTABLE").await;
+    assert_problem(send(Method::POST, "accept", "*/*").await, 405, "METHOD_NOT_ALLOWED").await;
 }
 
 /// Sends a GET request with an access token.
@@ -74,7 +74,7 @@ async fn bearing(client: &Client, token: &str, path: &str) -> reqwest::Response 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_page_shows_takes_evidence_and_one_scope_is_enough() {
+async fn the_data_of_the_page_needs_credentials_and_one_scope_is_enough() {
     let cluster = Cluster::start().await;
     let admin = &cluster.admin(&cluster.c1).await;
     let anonymous = &cluster.certificates.anonymous(&cluster.c1).await;
@@ -83,9 +83,15 @@ async fn what_the_page_shows_takes_evidence_and_one_scope_is_enough() {
     }
     assert_eq!(json_of(get(anonymous, true, "/health").await).await, json!({"status": "healthy"}));
     let token = admin.issue("viewer", &["p2p.v1.ClusterService/*"]).await.expect("a token");
-    for (path, told) in DATA {
-        assert!(!get(anonymous, true, path).await.text().await.expect("text").contains(told), "{path}");
-        assert!(bearing(anonymous, &token, path).await.text().await.expect("text").contains(told), "{path}");
+    for (path, protected_text) in DATA {
+        assert!(
+            !get(anonymous, true, path).await.text().await.expect("text").contains(protected_text),
+            "{path}"
+        );
+        assert!(
+            bearing(anonymous, &token, path).await.text().await.expect("text").contains(protected_text),
+            "{path}"
+        );
     }
     // A scope for one method does not cover others.
     let token = admin.issue("counter", &["p2p.v1.ClusterService/ListNodes"]).await.expect("a token");
@@ -100,13 +106,16 @@ async fn a_rule_opens_the_page_to_everybody() {
     let rule = format!("[{{methods: [{}], allow: [anonymous]}}]", methods.join(", "));
     let node = TestNode::start(Binary::Greeter, certificates.config("g1").set("access", &rule)).await;
     let anonymous = certificates.anonymous(&node).await;
-    for (path, told) in DATA {
-        assert!(get(&anonymous, true, path).await.text().await.expect("text").contains(told), "{path}");
+    for (path, protected_text) in DATA {
+        assert!(
+            get(&anonymous, true, path).await.text().await.expect("text").contains(protected_text),
+            "{path}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_those_of_one_member_if_asked_for() {
+async fn events_can_be_filtered_by_member() {
     let cluster = Cluster::start().await;
     let admin = &cluster.admin(&cluster.c1).await;
     let all = json_of(get(admin, true, "/cluster/events").await).await;

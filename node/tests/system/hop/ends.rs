@@ -26,13 +26,13 @@ use tower::ServiceExt as _;
 both_ways!(
     a_caller_that_turns_away_ends_its_call_at_the_provider,
     a_deadline_ends_the_call_on_both_sides,
-    a_provider_that_says_when_is_asked_again_then,
+    a_provider_is_retried_after_the_delay_that_it_names,
     the_errors_of_a_sole_provider_pass_and_do_not_eject_it,
-    a_provider_that_dies_loses_its_calls_and_says_so,
+    calls_at_a_provider_that_dies_fail_with_the_reason,
     a_provider_that_drains_fails_no_call,
     certificates_are_replaced_under_running_calls,
     an_evicted_provider_is_cut_off,
-    more_calls_than_any_cap_are_all_answered,
+    more_calls_than_any_cap_all_get_a_response,
     streams_that_stay_open_hold_up_no_other_call,
 );
 
@@ -44,7 +44,7 @@ impl Pair {
             tokio::spawn(async move { client.hello("wait").await.map(drop) })
         };
         let calls: Vec<_> = (0..calls).map(call).collect();
-        self.p1.told.awaits_waiting(calls.len()).await;
+        self.p1.service.awaits_waiting(calls.len()).await;
         calls
     }
 }
@@ -73,8 +73,8 @@ async fn a_caller_that_turns_away_ends_its_call_at_the_provider(way: Way) {
     for call in &calls {
         call.abort();
     }
-    pair.p1.told.awaits_given_up(3).await;
-    // The same after the response has begun.
+    pair.p1.service.awaits_given_up(3).await;
+    // The same after the response has started.
     let connection = connection(&pair).await;
     let response = connection.channel().oneshot(raw("size:70000000")).await.expect("an answer");
     drop(response);
@@ -94,11 +94,11 @@ async fn a_deadline_ends_the_call_on_both_sides(way: Way) {
     let response = tokio::time::timeout(TIMEOUT, connection.channel().oneshot(request)).await;
     let response = response.expect("in time").expect("an answer");
     assert_eq!(response.headers()["grpc-status"], "4", "{response:?}");
-    pair.p1.told.awaits_given_up(1).await;
+    pair.p1.service.awaits_given_up(1).await;
     pair.went_its_way().await;
 }
 
-async fn a_provider_that_says_when_is_asked_again_then(way: Way) {
+async fn a_provider_is_retried_after_the_delay_that_it_names(way: Way) {
     let pair = Pair::start(way).await;
     let since = Instant::now();
     let reply = pair.client.hello("later").await.expect("answered in the end");
@@ -129,18 +129,18 @@ async fn the_errors_of_a_sole_provider_pass_and_do_not_eject_it(way: Way) {
     pair.went_its_way().await;
 }
 
-async fn a_provider_that_dies_loses_its_calls_and_says_so(way: Way) {
+async fn calls_at_a_provider_that_dies_fail_with_the_reason(way: Way) {
     let mut pair = Pair::start(way).await;
     let calls = pair.waiting(3).await;
     let connection = connection(&pair).await;
-    // More than the largest windows of both legs hold, or all of it might have left the provider.
-    let begun = connection.channel().oneshot(raw("size:70000000")).await.expect("an answer");
+    // More than the largest windows of both hops hold, or all of it might have left the provider.
+    let response = connection.channel().oneshot(raw("size:70000000")).await.expect("an answer");
     pair.p1.kill();
     for call in calls {
         assert_lost(&ended(call).await.expect_err("lost"));
     }
-    // A call whose response had begun gets the error in its trailers.
-    let read = http_body_util::BodyExt::collect(begun.into_body());
+    // A call whose response had started gets the error in its trailers.
+    let read = http_body_util::BodyExt::collect(response.into_body());
     let read = tokio::time::timeout(TIMEOUT, read).await.expect("in time").expect("in order");
     assert_eq!(read.trailers().expect("trailers")["grpc-status"], "14");
     let status = pair.client.hello("you").await.expect_err("nobody is left");
@@ -159,19 +159,19 @@ async fn a_provider_that_drains_fails_no_call(way: Way) {
     };
     let waiting: Vec<_> = (0..20).map(wait).collect();
     eventually("calls at both", async || {
-        let stay = pair.p1.told.waiting_now() + p2.told.waiting_now();
-        if stay == 20 && pair.p1.told.waiting_now() > 0 { Ok(()) } else { Err(format!("{stay}")) }
+        let stay = pair.p1.service.waiting_now() + p2.service.waiting_now();
+        if stay == 20 && pair.p1.service.waiting_now() > 0 { Ok(()) } else { Err(format!("{stay}")) }
     })
     .await;
     // Meanwhile, there are short calls all the time.
-    let (stop, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let load: Vec<_> = (0..8)
         .map(|_| {
-            let (client, stop, made) = (pair.client.clone(), stop.clone(), made.clone());
+            let (client, stop, completed) = (pair.client.clone(), stop.clone(), completed.clone());
             tokio::spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     client.hello("you").await?;
-                    made.fetch_add(1, Ordering::SeqCst);
+                    completed.fetch_add(1, Ordering::SeqCst);
                 }
                 Ok::<(), Status>(())
             })
@@ -181,14 +181,14 @@ async fn a_provider_that_drains_fails_no_call(way: Way) {
     // Until after the time in which it still accepts calls.
     let provider = pair.certificates.observer(&pair.c1).await;
     provider.awaits_state("p1", p2p_proto::v1::MemberState::Left).await;
-    let before = made.load(Ordering::SeqCst);
+    let before = completed.load(Ordering::SeqCst);
     eventually("calls during the drain", async || {
-        let since = made.load(Ordering::SeqCst) - before;
+        let since = completed.load(Ordering::SeqCst) - before;
         if since > 200 { Ok(()) } else { Err(format!("{since}")) }
     })
     .await;
-    pair.p1.told.let_go(20);
-    p2.told.let_go(20);
+    pair.p1.service.let_go(20);
+    p2.service.let_go(20);
     for call in waiting {
         ended(call).await.expect("calls in flight are answered");
     }
@@ -212,7 +212,7 @@ async fn certificates_are_replaced_under_running_calls(way: Way) {
     pair.c1.logs("new certificates in force").await;
     // Calls now use another connection, and soon another peer stream.
     pair.awaits_way().await;
-    pair.p1.told.let_go(4);
+    pair.p1.service.let_go(4);
     for call in calls {
         ended(call).await.expect("calls in flight are answered");
     }
@@ -248,7 +248,7 @@ async fn an_evicted_provider_is_cut_off(way: Way) {
     pair.went_its_way().await;
 }
 
-async fn more_calls_than_any_cap_are_all_answered(way: Way) {
+async fn more_calls_than_any_cap_all_get_a_response(way: Way) {
     const CALLS: usize = 1_500;
     let pair = Pair::start(way).await;
     // A client's connection carries at most 1,024 concurrent calls; connections between nodes have no such limit.
@@ -261,13 +261,13 @@ async fn more_calls_than_any_cap_are_all_answered(way: Way) {
     let mut calls = Vec::new();
     while calls.len() < CALLS {
         calls.extend((0..50).map(call));
-        pair.p1.told.awaits_waiting(calls.len()).await;
+        pair.p1.service.awaits_waiting(calls.len()).await;
     }
     if way == Way::Stream {
         let excess = "p2p_peer_stream_excess_total{reason=\"calls\"}";
         pair.client.awaits_sample(excess, (CALLS - 1024) as f64).await;
     }
-    pair.p1.told.let_go(CALLS);
+    pair.p1.service.let_go(CALLS);
     for call in calls {
         ended(call).await.expect("answered");
     }
@@ -280,14 +280,14 @@ async fn streams_that_stay_open_hold_up_no_other_call(way: Way) {
     let other = pair.certificates.client(&pair.c1, "admin").await;
     let open = |number: usize| stream(if number.is_multiple_of(2) { &pair.client } else { &other });
     let streams: Vec<_> = (0..STREAMS).map(open).collect();
-    pair.p1.told.awaits_waiting(STREAMS).await;
+    pair.p1.service.awaits_waiting(STREAMS).await;
     // On a busy host, the burst may have had the connection replaced.
     pair.awaits_way().await;
     // One call fits into the peer stream, the other is too large for it.
     for name in ["you".to_owned(), "x".repeat(100_000)] {
         pair.client.hello(&name).await.expect("greeted");
     }
-    pair.p1.told.let_go(STREAMS);
+    pair.p1.service.let_go(STREAMS);
     for stream in streams {
         ended(stream).await.expect("answered");
     }
@@ -299,21 +299,21 @@ async fn streams_that_stay_open_hold_up_no_other_call(way: Way) {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_requests_cut_off_no_other_call() {
     let pair = Pair::start(Way::Passthrough).await;
-    let kept = stream(&pair.client);
-    pair.p1.told.awaits_waiting(1).await;
+    let open_stream = stream(&pair.client);
+    pair.p1.service.awaits_waiting(1).await;
     let large = "n".repeat(100_000);
     for _ in 0..150 {
         pair.client.hello(&large).await.expect("greeted");
     }
-    pair.p1.told.let_go(1);
-    ended(kept).await.expect("answered");
+    pair.p1.service.let_go(1);
+    ended(open_stream).await.expect("answered");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_taken_back_by_the_thousand_cut_off_no_other() {
     let pair = Pair::start(Way::Passthrough).await;
-    let kept = stream(&pair.client);
-    pair.p1.told.awaits_waiting(1).await;
+    let open_stream = stream(&pair.client);
+    pair.p1.service.awaits_waiting(1).await;
     for _ in 0..5 {
         // On a separate connection, which the node may close because of this.
         let hasty = pair.certificates.client(&pair.c1, "admin").await;
@@ -322,10 +322,10 @@ async fn calls_taken_back_by_the_thousand_cut_off_no_other() {
             tokio::spawn(async move { client.hello("you").await.map(drop) })
         };
         let mut calls: Vec<_> = (0..1_000).map(call).collect();
-        // Once one call is answered, the others are at various stages.
+        // Once one call has its response, the others are at various stages.
         calls.swap_remove(0).await.expect("no panic").ok();
         calls.iter().for_each(JoinHandle::abort);
     }
-    pair.p1.told.let_go(1);
-    ended(kept).await.expect("answered");
+    pair.p1.service.let_go(1);
+    ended(open_stream).await.expect("answered");
 }

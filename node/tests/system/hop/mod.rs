@@ -2,7 +2,7 @@
 //!
 //! | file | what it tests |
 //! |---|---|
-//! | `provider` | support: a node in this process whose service does what the request says |
+//! | `provider` | support: a node in this process whose service behaves as the request specifies |
 //! | `responses` | metadata, errors, sizes, slow readers |
 //! | `ends` | cancellation, deadlines, crashes, draining, renewal, eviction |
 //! | `stream` | properties of the peer stream alone: both directions, limits, and peers that violate the protocol |

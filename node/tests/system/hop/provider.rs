@@ -1,4 +1,4 @@
-//! A node in this process whose service does what the request says.
+//! A node in this process whose service behaves as the request specifies.
 
 use super::Way;
 use crate::support::{
@@ -41,7 +41,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// - `fail`: fails with error details and metadata
 /// - `fail:N`: fails with N bytes of metadata; a stream does so after its first message
 #[derive(Clone)]
-pub(crate) struct Told(Arc<Calls>);
+pub(crate) struct ScriptedGreeter(Arc<Calls>);
 
 struct Calls {
     waiting: AtomicUsize,
@@ -49,7 +49,7 @@ struct Calls {
     let_go: Semaphore,
 }
 
-impl Told {
+impl ScriptedGreeter {
     fn new() -> Self {
         let (waiting, given_up) = (AtomicUsize::new(0), AtomicUsize::new(0));
         Self(Arc::new(Calls { waiting, given_up, let_go: Semaphore::new(0) }))
@@ -60,7 +60,7 @@ impl Told {
         self.0.waiting.load(Ordering::SeqCst)
     }
 
-    /// Lets `calls` waiting calls be answered.
+    /// Lets `calls` waiting calls get their response.
     pub(crate) fn let_go(&self, calls: usize) {
         self.0.let_go.add_permits(calls);
     }
@@ -75,10 +75,10 @@ impl Told {
         self.awaits("calls to be given up", &self.0.given_up, calls).await;
     }
 
-    async fn awaits(&self, what: &str, count: &AtomicUsize, expected: usize) {
-        eventually(&format!("{expected} {what}"), async || match count.load(Ordering::SeqCst) {
-            found if found == expected => Ok(()),
-            found => Err(format!("there are {found}")),
+    async fn awaits(&self, description: &str, count: &AtomicUsize, expected: usize) {
+        eventually(&format!("{expected} {description}"), async || match count.load(Ordering::SeqCst) {
+            actual if actual == expected => Ok(()),
+            actual => Err(format!("there are {actual}")),
         })
         .await;
     }
@@ -113,7 +113,7 @@ fn failure(size: &str) -> Status {
 }
 
 #[tonic::async_trait]
-impl Greeter for Told {
+impl Greeter for ScriptedGreeter {
     async fn say_hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         let metadata = request.metadata().clone();
         let name = request.into_inner().name;
@@ -185,7 +185,7 @@ impl Greeter for Told {
 
 /// A running node.
 pub(crate) struct Provider {
-    pub(crate) told: Told,
+    pub(crate) service: ScriptedGreeter,
     pub(crate) address: SocketAddr,
     node: Option<Node>,
     /// Separate from the test's, so that the node can die abruptly, like a process.
@@ -204,13 +204,13 @@ impl Provider {
             .set("peer_stream_enabled", way.enabled())
             .set("state_directory", &state.path().display().to_string());
         let config = Config::from_yaml(&config.yaml(), name).expect("valid");
-        let told = Told::new();
+        let service = ScriptedGreeter::new();
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-        let builder = NodeBuilder::new(config).add_service(GreeterServer::new(told.clone()), DESCRIPTORS);
+        let builder = NodeBuilder::new(config).add_service(GreeterServer::new(service.clone()), DESCRIPTORS);
         let start = builder.expect("a service").start();
         let node = runtime.spawn(start).await.expect("no panic").expect("started");
         let address = node.listening();
-        Self { told, address, node: Some(node), runtime: Some(runtime), _state: state }
+        Self { service, address, node: Some(node), runtime: Some(runtime), _state: state }
     }
 
     pub(crate) fn node(&self) -> &Node {

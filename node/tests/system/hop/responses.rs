@@ -62,7 +62,7 @@ async fn a_service_cannot_pass_on_that_a_call_was_not_processed(way: Way) {
 
 async fn large_messages_arrive_whole(way: Way) {
     let pair = Pair::start(way).await;
-    // A request that is too large for a peer stream says nothing about later ones.
+    // A request that is too large for a peer stream does not affect later requests.
     pair.client.hello(&format!("size:{}1", "0".repeat(70_000))).await.expect("answered");
     if way == Way::Stream {
         pair.client.awaits_sample("p2p_peer_stream_excess_total{reason=\"body\"}", 1.0).await;
@@ -97,8 +97,8 @@ async fn large_metadata_arrives_whole_or_is_refused_with_its_size(way: Way) {
         let client = pair.client.clone();
         async move { client.hello("wait").await }
     });
-    pair.p1.told.awaits_waiting(1).await;
-    let ask = async |method: &str, name: &str| {
+    pair.p1.service.awaits_waiting(1).await;
+    let call = async |method: &str, name: &str| {
         let response = connection.channel().oneshot(raw_to(method, name)).await.expect("an answer");
         let mut metadata = response.headers().clone();
         let read = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await;
@@ -108,13 +108,13 @@ async fn large_metadata_arrives_whole_or_is_refused_with_its_size(way: Way) {
     for (method, part) in [("SayHello", "head"), ("SayHello", "fail"), ("Repeat", "head"), ("Repeat", "fail")]
     {
         for size in [20_000, 65_000] {
-            let metadata = ask(method, &format!("{part}:{size}")).await;
+            let metadata = call(method, &format!("{part}:{size}")).await;
             assert_eq!(metadata["x-large"].len(), size, "{method} {part}");
             assert_eq!(metadata["grpc-status"], if part == "head" { "0" } else { "10" });
         }
         // Larger metadata would be dropped on the way, or end the connection and all calls on it.
         for size in [70_000, 600_000] {
-            let metadata = ask(method, &format!("{part}:{size}")).await;
+            let metadata = call(method, &format!("{part}:{size}")).await;
             let status = Status::from_header_map(&metadata).expect("a status");
             assert_eq!(status.code(), Code::ResourceExhausted, "{method} {part}: {status}");
             let info = error_details(&status).error_info().expect("ErrorInfo").clone();
@@ -122,7 +122,7 @@ async fn large_metadata_arrives_whole_or_is_refused_with_its_size(way: Way) {
             assert!(!metadata.contains_key("x-large"));
         }
     }
-    pair.p1.told.let_go(1);
+    pair.p1.service.let_go(1);
     waiting.await.expect("no panic").expect("others go on");
     pair.went_its_way().await;
 }
@@ -146,7 +146,7 @@ fn raw_to(method: &str, name: &str) -> http::Request<Body> {
         .expect("a request")
 }
 
-/// A connection to `c1` that reads a response only when asked to.
+/// A connection to `c1` that reads a response only on demand.
 pub(crate) async fn connection(pair: &Pair) -> PeerConnection {
     let tls = pair.certificates.tls_client(Some("admin"), &[b"h2"]);
     dial(pair.c1.address, tls, &Live::default()).await.expect("connected")

@@ -22,7 +22,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// Opens a stream to `p1` as `name`, and says hello.
+    /// Opens a stream to `p1` as `name`, and sends the hello frame.
     async fn open(pair: &Pair, name: &str) -> Result<Self, Status> {
         let hello =
             PeerHello { address: String::new(), calls_max: 16, features: vec!["unheard-of".to_owned()] };
@@ -204,9 +204,9 @@ async fn who_grants_nothing_gets_its_credit_and_holds_up_nobody() {
     assert!(read > 200_000);
     // A caller that cancels.
     peer.hello(3, "wait").await;
-    pair.p1.told.awaits_waiting(1).await;
+    pair.p1.service.awaits_waiting(1).await;
     peer.send(3, Kind::Cancel(PeerCancel {})).await;
-    pair.p1.told.awaits_given_up(1).await;
+    pair.p1.service.awaits_given_up(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,11 +221,11 @@ async fn calls_over_the_cap_are_refused_and_nothing_of_them_is_processed() {
         let Some(Kind::Refusal(refusal)) = frame.kind else { panic!("no refusal: {frame:?}") };
         assert_eq!((frame.call, refusal.reason()), (call, PeerRefusalReason::Busy));
     }
-    pair.p1.told.awaits_waiting(1_024).await;
+    pair.p1.service.awaits_waiting(1_024).await;
     assert_eq!(counted(&pair, "p2p_peer_stream_refusals_total{reason=\"busy\"}").await, 76.0);
     // The end of the stream ends its calls.
     drop(peer);
-    pair.p1.told.awaits_given_up(1_024).await;
+    pair.p1.service.awaits_given_up(1_024).await;
     pair.client.hello("you").await.expect("others go on");
 }
 
@@ -251,15 +251,15 @@ async fn a_peer_that_breaks_a_rule_loses_its_stream() {
         ("repeated hello", 0, hello()),
     ];
     let violations = "p2p_peer_stream_faults_total{reason=\"violation\"}";
-    for (number, (says, call, kind)) in rules.into_iter().enumerate() {
+    for (number, (expected, call, kind)) in rules.into_iter().enumerate() {
         let peer = Peer::open(&pair, "p2").await.expect("open");
         peer.hello(1, "wait").await;
-        pair.p1.told.awaits_waiting(1).await;
+        pair.p1.service.awaits_waiting(1).await;
         peer.send(call, kind).await;
         let status = peer.end().await;
-        assert_eq!(status.code(), Code::InvalidArgument, "{says}: {status}");
-        assert!(status.message().contains(says), "{says}: {status}");
-        pair.p1.told.awaits_given_up(number + 1).await;
+        assert_eq!(status.code(), Code::InvalidArgument, "{expected}: {status}");
+        assert!(status.message().contains(expected), "{expected}: {status}");
+        pair.p1.service.awaits_given_up(number + 1).await;
         assert_eq!(counted(&pair, violations).await, (number + 1) as f64);
     }
     let mute = Peer::open_with(&pair, "p2", Kind::Credit(1)).await.expect("open");

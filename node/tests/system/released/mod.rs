@@ -102,7 +102,7 @@ async fn state_files_and_journals_open_whole() {
             let now = call(&http, released["method"].as_str().unwrap(), &released["params"]).await;
             assert!(covers(&now["result"], &released["result"]), "{name}: {now:#} instead of {released:#}");
         }
-        // What no response shows: the members, the settings of registrations, and the rotation that waits for w1.
+        // State that no response contains: the members, the settings of registrations, and the rotation that waits for w1.
         for file in fs::read_dir(fixture(release, name).join("state")).unwrap().map(Result::unwrap) {
             let now = fs::read(home.path().join("state").join(file.file_name())).expect("not moved aside");
             if matches!(
@@ -204,7 +204,7 @@ async fn named_listeners_keep_their_names_and_addresses() {
 }
 
 #[tokio::test]
-async fn a_port_that_another_program_had_is_still_left_alone() {
+async fn a_port_that_another_program_had_is_still_not_taken() {
     for release in since("932bf4c7") {
         let listeners = listeners(release, "[29200]", "127.0.0.1:29200").await;
         let taken = listeners.iter().find(|listener| listener["service"] == "db.search").unwrap();
@@ -221,7 +221,7 @@ async fn service(http: &reqwest::Client, name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn database_schemes_and_source_addresses_are_kept() {
+async fn database_schemes_and_source_addresses_are_preserved() {
     for release in since("932bf4c7") {
         let (_node, http, _home) = start(release, "w1").await;
         for scheme in ["postgres", "mysql", "redis", "memcached", "amqp"] {
@@ -305,7 +305,7 @@ async fn a_node_that_joined_as_permanent_still_keeps_its_name() {
 
 #[tokio::test]
 async fn a_token_has_the_right_that_it_was_issued_with_and_no_other() {
-    let acts = [
+    let calls = [
         ("view", "p2p.v1.SystemService/GetInfo", json!({}), 200),
         // This node does not provide the service.
         ("deploy", "p2p.v1.RegistryService/EndStreams", json!({"name": "shop-api"}), 404),
@@ -315,7 +315,7 @@ async fn a_token_has_the_right_that_it_was_issued_with_and_no_other() {
         let tokens: Value = serde_json::from_str(&read(release, "rights.json")).unwrap();
         let (_node, http, _home) = start(release, "c1").await;
         for (right, token) in tokens.as_object().unwrap() {
-            for (needed, method, params, admitted) in &acts {
+            for (needed, method, params, admitted) in &calls {
                 let post =
                     http.post(format!("http://localhost/{method}")).bearer_auth(token.as_str().unwrap());
                 let status = post.json(params).send().await.unwrap().status();
@@ -327,7 +327,7 @@ async fn a_token_has_the_right_that_it_was_issued_with_and_no_other() {
 }
 
 #[tokio::test]
-async fn health_settings_and_the_time_of_a_drain_are_kept() {
+async fn health_settings_and_the_time_of_a_drain_are_preserved() {
     for release in since("c16daf84") {
         let stored: Value = serde_json::from_str(&read(release, "w1/state/service_state.json")).unwrap();
         let stored = &stored["services"];

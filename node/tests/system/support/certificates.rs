@@ -80,11 +80,11 @@ impl Certificates {
         let issued = ca
             .issue(&LeafRequest { spiffe, sans, grant: None, vouchers: Vec::new(), validity })
             .expect("issued");
-        self.place(&format!("{file}_cert.pem"), &issued.cert_pem, 0o644);
-        self.place(&format!("{file}_key.pem"), &issued.key_pem, 0o600);
+        self.write_file(&format!("{file}_cert.pem"), &issued.cert_pem, 0o644);
+        self.write_file(&format!("{file}_key.pem"), &issued.key_pem, 0o600);
     }
 
-    fn place(&self, file: &str, text: &str, mode: u32) {
+    fn write_file(&self, file: &str, text: &str, mode: u32) {
         write_with_mode(&self.path(file), text, mode);
     }
 

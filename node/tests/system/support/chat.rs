@@ -8,7 +8,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// A call of `demo.v1.Greeter/Chat`, idle unless it is asked.
+/// A call of `demo.v1.Greeter/Chat`, idle until the test sends a message.
 pub struct Chat {
     requests: mpsc::Sender<HelloRequest>,
     replies: Streaming<HelloReply>,

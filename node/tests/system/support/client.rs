@@ -94,8 +94,8 @@ impl Client {
         .await
     }
 
-    pub async fn revoke(&self, what: What) -> Result<RevocationInfo, Status> {
-        let request = RevokeTokenRequest { what: Some(what) };
+    pub async fn revoke(&self, target: What) -> Result<RevocationInfo, Status> {
+        let request = RevokeTokenRequest { what: Some(target) };
         let response = AuthServiceClient::new(self.channel.clone()).revoke_token(request).await?;
         Ok(response.into_inner().revocation.expect("what was revoked"))
     }
@@ -115,10 +115,10 @@ impl Client {
     /// Waits until the node sees `member` in `state`.
     pub async fn awaits_state(&self, member: &str, state: MemberState) -> Duration {
         eventually(&format!("{member} {}", state.as_str()), async || {
-            let seen = self.members().await.map_err(|status| status.to_string())?;
-            match state_of(&seen, member) {
-                Some(found) if found == state => Ok(()),
-                found => Err(format!("it is {}", found.map_or("unknown", MemberState::as_str))),
+            let members = self.members().await.map_err(|status| status.to_string())?;
+            match state_of(&members, member) {
+                Some(actual) if actual == state => Ok(()),
+                actual => Err(format!("it is {}", actual.map_or("unknown", MemberState::as_str))),
             }
         })
         .await
@@ -128,7 +128,7 @@ impl Client {
     pub async fn awaits_provider(&self, method: &str, provider: &str) {
         eventually(&format!("{provider} to provide {method}"), async || {
             let providers = self.providers(method).await?;
-            if providers.iter().any(|found| found == provider) {
+            if providers.iter().any(|listed| listed == provider) {
                 return Ok(());
             }
             Err(format!("providers: {providers:?}"))
@@ -170,12 +170,12 @@ impl Client {
 
     /// Waits until the sample `name` is at least `least`.
     pub async fn awaits_sample(&self, name: &str, least: f64) {
-        self.awaits_value(name, |found| found >= least).await;
+        self.awaits_value(name, |value| value >= least).await;
     }
 
     /// Waits until the gauge `name` has fallen to zero.
     pub async fn awaits_zero(&self, name: &str) {
-        self.awaits_value(name, |found| found == 0.0).await;
+        self.awaits_value(name, |value| value == 0.0).await;
     }
 
     async fn awaits_value(&self, name: &str, fits: impl Fn(f64) -> bool) {
@@ -184,8 +184,8 @@ impl Client {
             let response =
                 http.get(self.url("/metrics")).send().await.map_err(|error| format!("{error:?}"))?;
             let text = response.text().await.map_err(|error| error.to_string())?;
-            let found = sample(&text, name);
-            found.filter(|found| fits(*found)).map(|_| ()).ok_or_else(|| format!("it is {found:?}"))
+            let value = sample(&text, name);
+            value.filter(|value| fits(*value)).map(|_| ()).ok_or_else(|| format!("it is {value:?}"))
         })
         .await;
     }

@@ -36,25 +36,25 @@ pub const NAMELESS: &str = "unknown";
 /// The first polling interval. A long wait backs off, because polling takes CPU time from other tests.
 const LOOK: Duration = Duration::from_millis(25);
 
-/// Polls `ask` until it returns `Ok`, and returns how long that took. Fails with the last `Err`, which says what is
+/// Polls `check` until it returns `Ok`, and returns how long that took. Fails with the last `Err`, which says what is
 /// missing.
-pub async fn eventually(what: &str, ask: impl AsyncFnMut() -> Result<(), String>) -> Duration {
-    within(TIMEOUT, what, ask).await
+pub async fn eventually(description: &str, check: impl AsyncFnMut() -> Result<(), String>) -> Duration {
+    within(TIMEOUT, description, check).await
 }
 
 /// Like [`eventually`], with another limit than [`TIMEOUT`].
 pub async fn within(
-    patience: Duration,
-    what: &str,
-    mut ask: impl AsyncFnMut() -> Result<(), String>,
+    timeout: Duration,
+    description: &str,
+    mut check: impl AsyncFnMut() -> Result<(), String>,
 ) -> Duration {
     let started = Instant::now();
     loop {
-        let missing = match ask().await {
+        let missing = match check().await {
             Ok(()) => return started.elapsed(),
             Err(missing) => missing,
         };
-        assert!(started.elapsed() < patience, "waited {patience:?} in vain for {what}: {missing}");
+        assert!(started.elapsed() < timeout, "waited {timeout:?} in vain for {description}: {missing}");
         tokio::time::sleep((started.elapsed() / 20).clamp(LOOK, 10 * LOOK)).await;
     }
 }

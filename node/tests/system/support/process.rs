@@ -135,14 +135,14 @@ pub struct TestNode {
     log: watch::Receiver<String>,
     /// Holds the configuration file and the state directory.
     home: TempDir,
-    _shown: ShownOnFailure,
+    _log_on_failure: LogOnFailure,
 }
 
 /// A node's name and log, whose end is printed if its test fails.
 #[derive(Debug)]
-struct ShownOnFailure(String, watch::Receiver<String>);
+struct LogOnFailure(String, watch::Receiver<String>);
 
-impl Drop for ShownOnFailure {
+impl Drop for LogOnFailure {
     #[expect(clippy::print_stderr, reason = "the test harness captures it")]
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -176,8 +176,8 @@ impl TestNode {
         let port = reserve_port();
         let (child, log) = spawn(binary, &config, home.path(), port);
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let _shown = ShownOnFailure(config.name.clone(), log.clone());
-        let mut node = Self { config, address, port, child, log, home, _shown };
+        let _log_on_failure = LogOnFailure(config.name.clone(), log.clone());
+        let mut node = Self { config, address, port, child, log, home, _log_on_failure };
         let line = node.logs("listening").await;
         // The log is text or JSON.
         let address = line.split_whitespace().find_map(|field| field.strip_prefix("address="));
@@ -206,7 +206,7 @@ impl TestNode {
     pub async fn run_until<T>(config: &NodeConfig, event: impl Future<Output = T>) -> Outcome {
         let home = tempfile::tempdir().expect("a temporary directory");
         let (child, log) = spawn(Binary::Node, config, home.path(), reserve_port());
-        let _held = event.await;
+        let _guard = event.await;
         let id = child.id().and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())).expect("running");
         rustix::process::kill_process(id, rustix::process::Signal::TERM).expect("signalled");
         outcome(child, log).await
@@ -252,10 +252,10 @@ impl TestNode {
 
     /// Like [`Self::logs`], but ignores the first `skipped` bytes of the log.
     async fn logs_after(&mut self, skipped: usize, text: &str) -> String {
-        let seen = self.log.wait_for(|log| log[skipped..].contains(text));
-        let found = tokio::time::timeout(TIMEOUT, seen).await.is_ok_and(|seen| seen.is_ok());
+        let waiting = self.log.wait_for(|log| log[skipped..].contains(text));
+        let is_logged = tokio::time::timeout(TIMEOUT, waiting).await.is_ok_and(|result| result.is_ok());
         let log = self.log();
-        assert!(found, "{} did not log {text:?}:\n{log}", self.config.name);
+        assert!(is_logged, "{} did not log {text:?}:\n{log}", self.config.name);
         log[skipped..].lines().find(|line| line.contains(text)).expect("it contains the text").to_owned()
     }
 

@@ -34,7 +34,7 @@ async fn awaits_response_of(client: &Client, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_fails_is_ejected_says_why_everywhere_and_comes_back() {
+async fn a_failing_instance_is_ejected_with_a_reason_on_every_node_and_comes_back() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (c1, mut w1) = two_nodes(&certificates, "[]").await;
     let (near, far) = (certificates.client(&w1, "admin").await, certificates.client(&c1, "admin").await);
@@ -47,7 +47,7 @@ async fn an_instance_that_fails_is_ejected_says_why_everywhere_and_comes_back() 
         for _ in 0..50 {
             near.hello("x").await.ok();
         }
-        let why: Vec<_> = find(&far)
+        let reasons: Vec<_> = find(&far)
             .await
             .unwrap()
             .unwrap()
@@ -55,10 +55,10 @@ async fn an_instance_that_fails_is_ejected_says_why_everywhere_and_comes_back() 
             .into_iter()
             .map(|provider| provider.ejection)
             .collect();
-        if why == ["calls fail with INTERNAL, and succeed elsewhere", ""] {
+        if reasons == ["calls fail with INTERNAL, and succeed elsewhere", ""] {
             Ok(())
         } else {
-            Err(format!("{why:?}"))
+            Err(format!("{reasons:?}"))
         }
     })
     .await;
@@ -101,7 +101,7 @@ async fn the_near_instance_costs_at_most_its_share_whatever_it_responds() {
         let near = instance(&client, "blue1").await;
         awaits_response_of(&client, "blue1").await;
         near.fail_with(Some(code));
-        // If its first call was slow, it gets none for some seconds.
+        // If its first call was slow, it gets no calls for some seconds.
         eventually("a first failure", async || {
             client.hello("x").await.err().map(drop).ok_or_else(String::new)
         })

@@ -81,15 +81,15 @@ pub(crate) async fn greets_in_every_kind_as(client: &Client, process: &str, call
     assert_eq!(reply.into_inner().message, "Hello, a and b and c!");
 
     // Each response arrives before the next request is sent; then the client half-closes.
-    let (asking, questions) = tokio::sync::mpsc::channel(1);
+    let (sender, questions) = tokio::sync::mpsc::channel(1);
     let questions = tokio_stream::wrappers::ReceiverStream::new(questions);
     let mut chat = client.greeter().chat(questions).await.expect("begun").into_inner();
     for name in names {
-        asking.send(name.clone()).await.expect("open");
+        sender.send(name.clone()).await.expect("open");
         let reply = chat.message().await.expect("answered").expect("a greeting");
         assert_eq!(reply.message, format!("Hello, {}!", name.name));
     }
-    drop(asking);
+    drop(sender);
     assert!(chat.message().await.expect("ended well").is_none());
 
     let status = client.hello("").await.expect_err("refused by the service");
@@ -148,13 +148,13 @@ async fn a_process_hears_who_calls_and_never_sees_a_token() {
     }
     let reply = anonymous.greeter().say_hello(request).await.expect("greeted").into_inner();
     assert_eq!(reply.caller, "ci");
-    let seen = process.last();
-    assert_eq!(seen.get("p2p-entry-node").expect("told"), "c1");
-    assert!(seen.get("authorization").is_none() && seen.get("p2p-hop").is_none(), "{seen:?}");
+    let received = process.last();
+    assert_eq!(received.get("p2p-entry-node").expect("told"), "c1");
+    assert!(received.get("authorization").is_none() && received.get("p2p-hop").is_none(), "{received:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_sees_the_id_that_the_caller_finds_in_the_answer() {
+async fn a_process_sees_the_id_that_the_caller_finds_in_the_response() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (c1, _w1) = two_nodes(&certificates, &service(&process, "")).await;
@@ -194,17 +194,17 @@ async fn deadlines_and_cancellation_reach_the_process() {
         }
     };
     assert_eq!(status.code(), Code::DeadlineExceeded);
-    let told = process.last().get("grpc-timeout").expect("told").to_str().expect("text").to_owned();
-    let micros: u64 = told.strip_suffix('u').expect("microseconds").parse().expect("a number");
-    assert!(micros <= 2_000_000, "the process is told what is left: {told}");
+    let forwarded = process.last().get("grpc-timeout").expect("told").to_str().expect("text").to_owned();
+    let micros: u64 = forwarded.strip_suffix('u').expect("microseconds").parse().expect("a number");
+    assert!(micros <= 2_000_000, "the process is told what is left: {forwarded}");
 
     let mut replies = client.greeter().repeat(slow()).await.expect("begun").into_inner();
     replies.message().await.expect("a greeting");
     behind.awaits_sample(&in_flight, 1.0).await;
     drop(replies);
     crate::support::eventually("the call to end", async || {
-        let found = crate::support::sample(&behind.metrics().await, &in_flight);
-        if found == Some(0.0) { Ok(()) } else { Err(format!("in flight: {found:?}")) }
+        let value = crate::support::sample(&behind.metrics().await, &in_flight);
+        if value == Some(0.0) { Ok(()) } else { Err(format!("in flight: {value:?}")) }
     })
     .await;
 }
@@ -317,7 +317,7 @@ fn older_descriptors() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_is_disabled_here_has_no_say_in_how_others_are_called() {
+async fn a_locally_disabled_service_does_not_affect_how_other_providers_are_called() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator", "g1:worker"]);
     let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;
@@ -346,7 +346,7 @@ fn swapped_descriptors() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_with_other_descriptors_does_not_change_what_others_are_asked() {
+async fn one_node_with_other_descriptors_does_not_change_the_requests_to_other_nodes() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator", "a1:worker", "g1:worker", "g2:worker"]);
     let c1 = TestNode::start(Binary::Node, certificates.config("c1")).await;

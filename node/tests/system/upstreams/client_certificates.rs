@@ -15,8 +15,8 @@ use tonic::{Code, Status};
 
 /// A self-signed certificate and its key.
 pub(super) fn pair(name: &str) -> (String, String) {
-    let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
-    (made.cert.pem(), made.signing_key.serialize_pem())
+    let generated = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
+    (generated.cert.pem(), generated.signing_key.serialize_pem())
 }
 
 fn install(folder: &Path, (cert, key): &(String, String)) {
@@ -40,7 +40,7 @@ async fn register_with(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_certificate_is_asked_for_presented_renewed_and_remembered() {
+async fn a_client_certificate_is_requested_presented_renewed_and_remembered() {
     let (server, first, second) = (pair("localhost"), pair("first"), pair("second"));
     let demands = |(ca, _): &(String, String)| Kind {
         tls: Some(server.clone()),

@@ -29,13 +29,13 @@ use tokio::net::TcpListener;
 
 /// A span, and the node that sent it.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ExportedSpan {
     pub(crate) node: String,
     pub(crate) service: String,
     pub(crate) span: Span,
 }
 
-impl Seen {
+impl ExportedSpan {
     pub(crate) fn is(&self, node: &str, kind: SpanKind, name: &str) -> bool {
         self.node == node && self.span.kind() == kind && self.span.name == name
     }
@@ -47,9 +47,9 @@ impl Seen {
 }
 
 fn text(attributes: &[KeyValue], key: &str) -> Option<String> {
-    let found = attributes.iter().find(|attribute| attribute.key == key)?;
+    let matching = attributes.iter().find(|attribute| attribute.key == key)?;
     // Nodes send text and numbers only.
-    match found.value.clone()?.value? {
+    match matching.value.clone()?.value? {
         Value::StringValue(text) => Some(text),
         Value::IntValue(number) => Some(number.to_string()),
         Value::BoolValue(_)
@@ -65,7 +65,7 @@ fn text(attributes: &[KeyValue], key: &str) -> Option<String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Manner {
     Takes,
-    /// Accepts connections and requests, and never answers.
+    /// Accepts connections and requests, and never responds.
     Hangs,
     Refuses,
     /// Rejects one span of each batch.
@@ -74,7 +74,7 @@ pub(crate) enum Manner {
 
 pub(crate) struct Collector {
     pub(crate) address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    exported: Arc<Mutex<Vec<ExportedSpan>>>,
     heads: Arc<Mutex<Vec<(String, HeaderMap)>>>,
 }
 
@@ -82,8 +82,8 @@ impl Collector {
     pub(crate) async fn start(manner: Manner) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let (seen, heads) = (Arc::<Mutex<Vec<Seen>>>::default(), Arc::<Mutex<Vec<_>>>::default());
-        let (keep, keep_heads) = (seen.clone(), heads.clone());
+        let (exported, heads) = (Arc::<Mutex<Vec<ExportedSpan>>>::default(), Arc::<Mutex<Vec<_>>>::default());
+        let (keep, keep_heads) = (exported.clone(), heads.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (keep, keep_heads) = (keep.clone(), keep_heads.clone());
@@ -104,7 +104,7 @@ impl Collector {
                 });
             }
         });
-        Self { address, seen, heads }
+        Self { address, exported, heads }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -112,13 +112,13 @@ impl Collector {
     }
 
     /// The spans of a trace that have arrived so far.
-    pub(crate) fn trace(&self, id: &str) -> Vec<Seen> {
-        let seen = self.seen.lock().expect("not poisoned");
-        seen.iter().filter(|seen| hex(&seen.span.trace_id) == id).cloned().collect()
+    pub(crate) fn trace(&self, id: &str) -> Vec<ExportedSpan> {
+        let exported = self.exported.lock().expect("not poisoned");
+        exported.iter().filter(|exported| hex(&exported.span.trace_id) == id).cloned().collect()
     }
 
-    pub(crate) fn all(&self) -> Vec<Seen> {
-        self.seen.lock().expect("not poisoned").clone()
+    pub(crate) fn all(&self) -> Vec<ExportedSpan> {
+        self.exported.lock().expect("not poisoned").clone()
     }
 
     /// The path and headers of each request.
@@ -127,9 +127,10 @@ impl Collector {
     }
 
     /// Waits until a trace has `spans` spans.
-    pub(crate) async fn awaits(&self, id: &str, spans: usize) -> Vec<Seen> {
+    pub(crate) async fn awaits(&self, id: &str, spans: usize) -> Vec<ExportedSpan> {
         eventually(&format!("{spans} spans"), async || {
-            let names: Vec<_> = self.trace(id).into_iter().map(|seen| (seen.node, seen.span.name)).collect();
+            let names: Vec<_> =
+                self.trace(id).into_iter().map(|exported| (exported.node, exported.span.name)).collect();
             if names.len() >= spans { Ok(()) } else { Err(format!("{names:?}")) }
         })
         .await;
@@ -144,7 +145,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 async fn take(
     request: Request<Incoming>,
-    keep: &Mutex<Vec<Seen>>,
+    keep: &Mutex<Vec<ExportedSpan>>,
     manner: Manner,
 ) -> Response<UnsyncBoxBody<Bytes, !>> {
     let grpc = request.headers()["content-type"] == "application/grpc";
@@ -159,12 +160,12 @@ async fn take(
         message = plain.into();
     }
     let export = ExportTraceServiceRequest::decode(message).expect("an export");
-    let mut seen = keep.lock().expect("not poisoned");
+    let mut exported = keep.lock().expect("not poisoned");
     for of_process in export.resource_spans {
         let resource = of_process.resource.expect("whose they are").attributes;
         let known = |key| text(&resource, key).unwrap_or_default();
         let spans = of_process.scope_spans.into_iter().flat_map(|scope| scope.spans);
-        seen.extend(spans.map(|span| Seen {
+        exported.extend(spans.map(|span| ExportedSpan {
             node: known("service.instance.id"),
             service: known("service.name"),
             span,

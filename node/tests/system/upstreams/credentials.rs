@@ -37,7 +37,7 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
         format!("Bearer {}", others.client(&other_node, "admin").await.issue("x", &["*"]).await.unwrap());
 
     // The caller, and all credentials that the process has seen.
-    let seen = async |client: &Client, headers: &[(&'static str, &str)]| {
+    let received_by_process = async |client: &Client, headers: &[(&'static str, &str)]| {
         let request = with(HelloRequest { name: "x".to_owned() }, headers);
         let caller =
             client.greeter().say_hello(request).await.map_err(|status| status.code())?.into_inner().caller;
@@ -47,8 +47,14 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
     };
     let served = |caller: &str, own: &str| Ok((caller.to_owned(), own.to_owned()));
     for own in ["Bearer key-of-the-service", "Basic dGVzdDp0ZXN0", "plain", &foreign] {
-        assert_eq!(seen(&admin, &[(OWN, own)]).await, served("spiffe://test/admin/admin", own));
-        assert_eq!(seen(&anonymous, &[(OWN, own), (CLUSTER, &bearer)]).await, served("ci", own));
+        assert_eq!(
+            received_by_process(&admin, &[(OWN, own)]).await,
+            served("spiffe://test/admin/admin", own)
+        );
+        assert_eq!(
+            received_by_process(&anonymous, &[(OWN, own), (CLUSTER, &bearer)]).await,
+            served("ci", own)
+        );
     }
     for headers in [
         &[(OWN, &*bearer)][..],
@@ -56,7 +62,7 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
         &[(CLUSTER, &token)],
         &[(OWN, &bearer), (CLUSTER, &bearer)],
     ] {
-        assert_eq!(seen(&admin, headers).await, served("ci", ""), "{headers:?}");
+        assert_eq!(received_by_process(&admin, headers).await, served("ci", ""), "{headers:?}");
     }
     let failures =
         async || sample(&admin.metrics().await, "p2p_authentication_failures_total{reason=\"malformed\"}");
@@ -69,10 +75,10 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
         &[(CLUSTER, "Bearer x")],
         &[(OWN, cut_off), (CLUSTER, &bearer)],
     ] {
-        assert_eq!(seen(&admin, headers).await, Err(Code::Unauthenticated), "{headers:?}");
+        assert_eq!(received_by_process(&admin, headers).await, Err(Code::Unauthenticated), "{headers:?}");
     }
     let before = failures().await.unwrap();
-    assert_eq!(seen(&anonymous, &[(OWN, "Bearer key")]).await, Err(Code::Unauthenticated));
+    assert_eq!(received_by_process(&anonymous, &[(OWN, "Bearer key")]).await, Err(Code::Unauthenticated));
     let built_in = admin.system().get_info(with(GetInfoRequest {}, &[(OWN, "Bearer key")])).await;
     assert_eq!(built_in.unwrap_err().code(), Code::Unauthenticated);
     assert_eq!(failures().await, Some(before + 2.0));
@@ -80,7 +86,7 @@ async fn a_service_gets_its_own_credentials_and_never_the_clusters() {
     let rules = "[{methods: [demo.*], allow: [anonymous]}]";
     w1.reloads(|config| config.set("access", rules), "reload: done").await;
     assert_eq!(
-        seen(&certificates.anonymous(&w1).await, &[(OWN, "Bearer key")]).await,
+        received_by_process(&certificates.anonymous(&w1).await, &[(OWN, "Bearer key")]).await,
         served("unknown", "Bearer key")
     );
 }

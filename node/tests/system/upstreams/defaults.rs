@@ -1,8 +1,8 @@
-//! Who may make a call that no rule lists, and whose forwarded certificates count.
+//! Who may make a call that no rule lists, and whose forwarded certificates are trusted.
 
 use super::{
     calls::{ADMIN, HELLO, service, two_nodes},
-    policy::{allow, apply, explain, seen},
+    policy::{allow, apply, caller_of, explain},
     process::{Kind, Process},
     registrations::{register, registration},
     states::set,
@@ -97,7 +97,7 @@ async fn without_a_policy_admins_coordinators_and_tokens_are_served_but_no_worke
     for node in [&site.w1, &site.w2, &site.c1] {
         let client = site.certificates.anonymous(node).await;
         client.awaits_verdict(&token, "").await;
-        assert_eq!(seen(&client.channel, &[("authorization", &bearer)]).await.unwrap(), "ci");
+        assert_eq!(caller_of(&client.channel, &[("authorization", &bearer)]).await.unwrap(), "ci");
     }
 
     let served = site.process.calls();
@@ -119,7 +119,7 @@ async fn the_providers_own_rule_admits_a_worker_through_any_entry_and_explain_ag
         admins.push(site.certificates.client(node, "admin").await);
     }
     for (worker, admin) in workers.iter().zip(&admins) {
-        assert_eq!(seen(&worker.channel, &[]).await, Err(Code::PermissionDenied));
+        assert_eq!(caller_of(&worker.channel, &[]).await, Err(Code::PermissionDenied));
         let explained = explain(admin, WORKER).await;
         assert!(!explained.allowed, "{explained:?}");
     }
@@ -155,11 +155,11 @@ async fn a_worker_that_claims_an_admin_does_not_pass_a_nodes_rule_for_admins() {
     let claim = [("p2p-hop", "1"), ("p2p-principal", ADMIN)];
     let worker = site.certificates.client(&site.w1, "w2").await;
     let coordinator = site.certificates.client(&site.w1, "c1").await;
-    assert_eq!(seen(&coordinator.channel, &claim).await.unwrap(), ADMIN);
-    assert_eq!(seen(&worker.channel, &claim).await, Err(Code::PermissionDenied));
+    assert_eq!(caller_of(&coordinator.channel, &claim).await.unwrap(), ADMIN);
+    assert_eq!(caller_of(&worker.channel, &claim).await, Err(Code::PermissionDenied));
     for policy in ["default: allow", "mode: audit"] {
         apply(&site.admin, policy).await;
-        assert_eq!(seen(&worker.channel, &claim).await, Err(Code::PermissionDenied), "{policy}");
+        assert_eq!(caller_of(&worker.channel, &claim).await, Err(Code::PermissionDenied), "{policy}");
     }
     assert_eq!(site.process.calls(), 1);
 }
@@ -225,11 +225,11 @@ async fn a_workers_call_that_waits_for_a_local_instance_needs_a_rule() {
     let mut site = Site::start().await;
     let worker = site.certificates.client(&site.w1, "w2").await;
     apply(&site.admin, QUEUE).await;
-    assert_eq!(queued(&site, seen(&worker.channel, &[])).await, Err(Code::PermissionDenied));
+    assert_eq!(queued(&site, caller_of(&worker.channel, &[])).await, Err(Code::PermissionDenied));
     assert_eq!(site.process.calls(), 0);
 
     site.provider_admits("node").await;
-    assert_eq!(queued(&site, seen(&worker.channel, &[])).await.unwrap(), WORKER);
+    assert_eq!(queued(&site, caller_of(&worker.channel, &[])).await.unwrap(), WORKER);
 }
 
 #[tokio::test(flavor = "multi_thread")]

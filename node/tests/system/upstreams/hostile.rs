@@ -1,4 +1,4 @@
-//! Processes that answer nonsense, hang or hang up. Callers get a precise status in time, and the node counts the failure
+//! Processes that send nonsense, hang or hang up. Callers get a precise status in time, and the node counts the failure
 //! and keeps working.
 
 use super::{
@@ -47,13 +47,13 @@ pub(crate) async fn raw<F: Future<Output = ()> + Send + 'static>(
     address
 }
 
-/// A process that speaks HTTP/2 and answers each request with the result of `response`.
+/// A process that speaks HTTP/2 and responds to each request with the result of `response`.
 pub(crate) async fn http2(response: fn() -> Response<Body>) -> SocketAddr {
-    http2_that_hears(move |_| ready(response())).await
+    http2_with_headers(move |_| ready(response())).await
 }
 
 /// Like [`http2`], but `response` gets the request headers, and may take its time.
-pub(crate) async fn http2_that_hears<F: Future<Output = Response<Body>> + Send + 'static>(
+pub(crate) async fn http2_with_headers<F: Future<Output = Response<Body>> + Send + 'static>(
     response: impl Fn(&HeaderMap) -> F + Clone + Send + 'static,
 ) -> SocketAddr {
     raw(move |connection| {
@@ -127,10 +127,10 @@ fn unavailable() -> Response<Body> {
     Status::unavailable("not now").into_http()
 }
 
-/// Answers every second request only, and asks for a retry of the others.
+/// Serves every second request only, and requests a retry of the others.
 fn every_second_time() -> Response<Body> {
-    static ASKED: AtomicUsize = AtomicUsize::new(0);
-    if ASKED.fetch_add(1, Ordering::SeqCst).is_multiple_of(2) {
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+    if REQUESTS.fetch_add(1, Ordering::SeqCst).is_multiple_of(2) {
         let mut response = unavailable();
         response.headers_mut().insert("grpc-retry-pushback-ms", "10".parse().expect("a value"));
         return response;
@@ -161,7 +161,7 @@ async fn a_status_in_the_headers_counts_only_if_nothing_follows_and_bad_compress
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
     for (number, (reply, code)) in cases.into_iter().enumerate() {
-        register(&client, unasked(http2(reply).await)).await.unwrap();
+        register(&client, static_registration(http2(reply).await)).await.unwrap();
         let request = client.http(true).post(client.url(&format!("/{HELLO}"))).json(&serde_json::json!({}));
         let error: serde_json::Value = request.send().await.unwrap().json().await.unwrap();
         assert_eq!(error["code"], code, "{number}: {error}");
@@ -175,8 +175,8 @@ pub(crate) async fn node(certificates: &Certificates) -> (TestNode, Client) {
     (node, client)
 }
 
-/// A registration for which the node asks the process nothing.
-pub(crate) fn unasked(address: SocketAddr) -> RegisterServiceRequest {
+/// A registration for which the node sends the process no requests of its own.
+pub(crate) fn static_registration(address: SocketAddr) -> RegisterServiceRequest {
     RegisterServiceRequest {
         file_descriptor_set: Bytes::from_static(DESCRIPTORS),
         health: "none".to_owned(),
@@ -195,7 +195,7 @@ pub(crate) async fn refused(client: &Client, reason: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
+async fn a_response_that_is_not_grpc_gives_a_precise_status_and_is_counted() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
     let http1 = raw(|mut connection| async move {
@@ -221,12 +221,16 @@ async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
         (garbage.await, Code::Unavailable, "PROVIDER_", ""),
         (hangs_up.await, Code::Unavailable, "PROVIDER_", ""),
     ] {
-        register(&client, unasked(address)).await.expect("registered");
+        register(&client, static_registration(address)).await.expect("registered");
         let before = count(&client, "call", counted).await;
         let status = client.hello("x").await.expect_err("no answer");
-        let told = crate::support::error_details(&status).error_info().map(|info| info.reason.clone());
+        let actual_reason =
+            crate::support::error_details(&status).error_info().map(|info| info.reason.clone());
         assert_eq!(status.code(), code, "{status}");
-        assert!(told.as_deref().is_some_and(|told| told.starts_with(reason)), "{told:?}: {status}");
+        assert!(
+            actual_reason.as_deref().is_some_and(|actual_reason| actual_reason.starts_with(reason)),
+            "{actual_reason:?}: {status}"
+        );
         assert!(!status.message().contains("127.0.0.1"), "where a process listens is no caller's business");
         if !counted.is_empty() {
             // The method is idempotent, so a call that breaks off is retried once.
@@ -243,12 +247,12 @@ async fn an_answer_that_is_no_grpc_is_a_precise_status_and_counted() {
 /// Such a response ends with an empty DATA frame, which the status follows. HTTP/2 libraries tolerate only a few empty
 /// frames that do not end a stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_without_a_status_cut_off_no_other_call_between_two_nodes() {
+async fn responses_without_a_status_cut_off_no_other_call_between_two_nodes() {
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let passed_through = |config: NodeConfig| config.set("peer_stream_enabled", "false");
     let (c1, w1) = two_nodes_with(&certificates, "[]", passed_through).await;
     let at_w1 = certificates.client(&w1, "admin").await;
-    register(&at_w1, unasked(http2(without_status).await)).await.expect("registered");
+    register(&at_w1, static_registration(http2(without_status).await)).await.expect("registered");
     let client = certificates.client(&c1, "admin").await;
     client.awaits_provider(HELLO, "w1").await;
     let mut request = tonic::Request::new(EventsRequest { follow: true });
@@ -276,16 +280,16 @@ async fn a_process_that_hangs_costs_its_callers_their_deadline_and_nobody_else_a
     let config = certificates.config("c1").set("rpc_default_timeout", "500ms");
     let hasty_node = TestNode::start(Binary::Node, config).await;
     let hasty = certificates.client(&hasty_node, "admin").await;
-    register(&hasty, unasked(hangs)).await.expect("registered");
+    register(&hasty, static_registration(hangs)).await.expect("registered");
     let status = hasty.hello("x").await.expect_err("no answer");
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
 
-    register(&client, unasked(hangs)).await.expect("registered");
+    register(&client, static_registration(hangs)).await.expect("registered");
     // A health check detects it, so it gets no calls.
-    let checked = RegisterServiceRequest { health: "grpc".to_owned(), ..unasked(hangs) };
+    let checked = RegisterServiceRequest { health: "grpc".to_owned(), ..static_registration(hangs) };
     register(&client, checked).await.expect("registered");
-    let found = awaits(&client, ServiceState::NotServing).await;
-    assert!(found.upstream.expect("here").problem.contains("did not answer in time"));
+    let service = awaits(&client, ServiceState::NotServing).await;
+    assert!(service.upstream.expect("here").problem.contains("did not answer in time"));
     assert_eq!(client.hello("x").await.expect_err("avoided").code(), Code::Unavailable);
 
     let status = register(&client, registration(&format!("http://{hangs}"))).await.expect_err("no answer");
@@ -300,15 +304,15 @@ async fn a_process_that_gives_up_at_the_deadline_has_missed_it() {
     let config = certificates.config("c1").set("rpc_default_timeout", "500ms");
     let node = TestNode::start(Binary::Node, config).await;
     let client = certificates.client(&node, "admin").await;
-    // Like tonic's server, but a moment earlier, so that it answers before the node's timer fires.
-    let process = http2_that_hears(|headers| {
-        let told = headers.get("grpc-timeout").and_then(grpc_timeout).expect("a deadline");
+    // Like tonic's server, but a moment earlier, so that it responds before the node's timer fires.
+    let process = http2_with_headers(|headers| {
+        let remaining = headers.get("grpc-timeout").and_then(grpc_timeout).expect("a deadline");
         async move {
-            tokio::time::sleep(told.saturating_sub(Duration::from_micros(900))).await;
+            tokio::time::sleep(remaining.saturating_sub(Duration::from_micros(900))).await;
             Status::cancelled("Timeout expired").into_http()
         }
     });
-    register(&client, unasked(process.await)).await.expect("registered");
+    register(&client, static_registration(process.await)).await.expect("registered");
     // Both timers tick in milliseconds, so a single call may miss the moment.
     for _ in 0..3 {
         let (called, generic) = tokio::join!(client.hello("x"), client.call(HELLO, "", "{}"));
@@ -319,10 +323,10 @@ async fn a_process_that_gives_up_at_the_deadline_has_missed_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed_over_when_it_stays_so() {
+async fn an_unavailable_process_is_retried_after_its_pushback_and_skipped_if_it_stays_unavailable() {
     let certificates = Certificates::new(&["c1:coordinator", "g1:worker"]);
     let (c1, client) = node(&certificates).await;
-    register(&client, unasked(http2(every_second_time).await)).await.expect("registered");
+    register(&client, static_registration(http2(every_second_time).await)).await.expect("registered");
     assert_eq!(client.hello("x").await.expect("in the end").node, "", "nobody else is there");
 
     let g1 = certificates.config("g1").seeds(&[&c1.address.to_string()]);
@@ -338,7 +342,7 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
     .await;
 
     // It has no health check, and its calls fail.
-    register(&client, unasked(http2(unavailable).await)).await.expect("registered");
+    register(&client, static_registration(http2(unavailable).await)).await.expect("registered");
     let mut failed = 0;
     crate::support::eventually("its ejection", async || {
         // After its first errors, it gets only about one call in 25.
@@ -360,21 +364,21 @@ async fn a_process_that_is_unavailable_is_asked_again_when_it_says_so_and_passed
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_is_asked_again_hears_how_long_it_has_then() {
+async fn a_retry_carries_the_remaining_timeout() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let heard = told.clone();
-    let process = http2_that_hears(move |headers| {
-        heard.lock().expect("not poisoned").extend(headers.get("grpc-timeout").and_then(grpc_timeout));
+    let timeouts = Arc::new(Mutex::new(Vec::new()));
+    let recorded = timeouts.clone();
+    let process = http2_with_headers(move |headers| {
+        recorded.lock().expect("not poisoned").extend(headers.get("grpc-timeout").and_then(grpc_timeout));
         let mut response = unavailable();
         response.headers_mut().insert("grpc-retry-pushback-ms", "500".parse().expect("a value"));
         ready(response)
     });
-    register(&client, unasked(process.await)).await.expect("registered");
+    register(&client, static_registration(process.await)).await.expect("registered");
     assert_eq!(client.hello("x").await.expect_err("not now").code(), Code::Unavailable);
-    let told = told.lock().expect("not poisoned").clone();
-    assert!(told.len() == 2 && told[1] + Duration::from_millis(500) <= told[0], "{told:?}");
+    let timeouts = timeouts.lock().expect("not poisoned").clone();
+    assert!(timeouts.len() == 2 && timeouts[1] + Duration::from_millis(500) <= timeouts[0], "{timeouts:?}");
 }
 
 /// A process that lets `respond` handle each request at the level of HTTP/2.
@@ -398,7 +402,7 @@ async fn http_statuses_and_resets_map_to_the_codes_of_the_grpc_specification() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
     let code_of = async |process| {
-        register(&client, unasked(process)).await.expect("registered");
+        register(&client, static_registration(process)).await.expect("registered");
         client.hello("x").await.expect_err("no greeting").code()
     };
     for (http, grpc, code) in [
@@ -412,7 +416,7 @@ async fn http_statuses_and_resets_map_to_the_codes_of_the_grpc_specification() {
         (504, None, Code::Unavailable),
         (503, Some(10), Code::Aborted),
     ] {
-        let process = http2_that_hears(move |_| {
+        let process = http2_with_headers(move |_| {
             let mut response = Response::builder().status(http).body(Body::empty()).expect("a response");
             response.headers_mut().extend(grpc.map(|code: u16| (Status::GRPC_STATUS, code.into())));
             ready(response)
@@ -436,7 +440,7 @@ async fn http_statuses_and_resets_map_to_the_codes_of_the_grpc_specification() {
 async fn a_process_that_returns_http_503_is_ejected_and_fails_no_idempotent_call() {
     let mut cluster = crate::support::Cluster::start().await;
     let client = cluster.admin(&cluster.c1).await;
-    register(&client, unasked(http2(overloaded).await)).await.expect("registered");
+    register(&client, static_registration(http2(overloaded).await)).await.expect("registered");
     for _ in 0..20 {
         assert_eq!(client.hello("x").await.expect("elsewhere").node, "g1");
     }

@@ -128,16 +128,16 @@ impl Shop {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_and_responses_arrive_unchanged_but_for_the_caller() {
     let shop = Shop::start().await;
-    let kept =
+    let preserved =
         [HOST, "authorization: Bearer own", "cookie: a\ncookie: b", "grpc-timeout: 1n", "content-type: a/b"];
     let forged =
         "p2p-principal: forged\np2p_principal: forged\nx-hop: forged\nconnection: p2p-principal, x-hop";
     let mut client = Wire::request(shop.by_name, "").await;
     for line in ["POST /rpc", "PUT /health", "M-SEARCH //a/../%2f?q=%zz&", "A.B /a.B/C", "OPTIONS *"] {
         client
-            .send(&format!("{line} HTTP/1.1\n{}\n{forged}\ncontent-length: 4\n\nbody", kept.join("\n")))
+            .send(&format!("{line} HTTP/1.1\n{}\n{forged}\ncontent-length: 4\n\nbody", preserved.join("\n")))
             .await;
-        let (mut server, head) = shop.accept(&kept).await;
+        let (mut server, head) = shop.accept(&preserved).await;
         assert!(
             head.starts_with(&format!("{line} "))
                 && head.contains("/workload/app\n")
@@ -347,7 +347,7 @@ async fn an_upload_outlasts_an_early_success_which_does_not_wait_for_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_clients_connection() {
     let shop = Shop::start().await;
-    // A redirect accepts nothing, so only the second one counts.
+    // A redirect accepts nothing, so only the second status is a success.
     for status in ["302 Found", "202 OK"] {
         let response = format!("HTTP/1.1 {status}\ncontent-length: 0\n\n");
         let (mut client, server) = shop.begin("PUT / HTTP/1.1\ncontent-length: 9", &response).await;
@@ -362,7 +362,7 @@ async fn an_accepted_upload_that_the_server_cuts_is_an_error_and_ends_the_client
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn text_that_follows_an_early_success_arrives_on_a_connection_that_is_kept() {
+async fn text_that_follows_an_early_success_arrives_on_a_keep_alive_connection() {
     let shop = Shop::start().await;
     let accepted = "HTTP/1.1 202 OK\ncontent-length: 0\n\n";
     let mut client =

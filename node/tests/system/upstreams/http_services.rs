@@ -1,4 +1,4 @@
-//! HTTP services from the router to their servers: balancing, retries, health, drains, and what is seen of each request.
+//! HTTP services from the router to their servers: balancing, retries, health, drains, and the telemetry of each request.
 
 use super::{
     client_certificates::pair,
@@ -130,8 +130,8 @@ impl Server {
     }
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    eventually(what, async || holds().then_some(()).ok_or_else(String::new)).await;
+async fn until(description: &str, holds: impl Fn() -> bool) {
+    eventually(description, async || holds().then_some(()).ok_or_else(String::new)).await;
 }
 
 /// A listener at c1, and servers behind w1.
@@ -180,12 +180,12 @@ impl Cluster {
     /// Waits until 20 requests in a row succeed, at exactly these servers.
     async fn is_served_by(&self, names: &[&str]) {
         eventually("requests to reach their servers", async || {
-            let mut seen = BTreeSet::new();
+            let mut responses = BTreeSet::new();
             for _ in 0..20 {
-                seen.insert(send(self.request("POST", "/").body("order")).await);
+                responses.insert(send(self.request("POST", "/").body("order")).await);
             }
             let expected = names.iter().map(|name| (200, (*name).to_owned())).collect();
-            if seen == expected { Ok(()) } else { Err(format!("{seen:?}")) }
+            if responses == expected { Ok(()) } else { Err(format!("{responses:?}")) }
         })
         .await;
     }
@@ -237,7 +237,7 @@ async fn echoes(socket: &mut BufReader<TcpStream>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_of_one_connection_are_balanced_steered_and_kept_from_a_failing_server() {
+async fn requests_of_one_connection_are_balanced_and_steered_and_avoid_a_failing_server() {
     let blue = Server::start("blue").await;
     let green = Server::start("green").await;
     let mut cluster = Cluster::start(&[blue.service(""), green.service("")]).await;
@@ -248,12 +248,12 @@ async fn requests_of_one_connection_are_balanced_steered_and_kept_from_a_failing
 
     for header in ["x-user", "content-type"] {
         cluster.route(&format!("{{methods: ['shop-api/*'], hash_on: {header}}}")).await;
-        let mut places = BTreeSet::new();
+        let mut assignments = BTreeSet::new();
         for user in (0..15).flat_map(|user| [user; 3]) {
-            places.insert((user, send(cluster.request("GET", "/").header(header, user)).await.1));
+            assignments.insert((user, send(cluster.request("GET", "/").header(header, user)).await.1));
         }
-        assert_eq!(places.len(), 15, "{header}: {places:?}");
-        assert_eq!(BTreeSet::from_iter(places.iter().map(|(_, name)| name)).len(), 2);
+        assert_eq!(assignments.len(), 15, "{header}: {assignments:?}");
+        assert_eq!(BTreeSet::from_iter(assignments.iter().map(|(_, name)| name)).len(), 2);
     }
 
     cluster.route("").await;
@@ -268,7 +268,7 @@ async fn requests_of_one_connection_are_balanced_steered_and_kept_from_a_failing
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_unsent_requests_and_safe_verbs_are_repeated_unless_a_route_says_otherwise() {
+async fn only_unsent_requests_and_safe_verbs_are_retried_unless_a_route_overrides_that() {
     let blue = Server::start("blue").await;
     let mut cluster = Cluster::start(&[blue.service("")]).await;
     let attempts = async |verb: &str, target: &str| {
@@ -436,7 +436,7 @@ async fn requests_and_health_checks_reach_servers_over_tls_and_unix_sockets() {
     assert!(cluster.provider.logs("no TLS connection").await.contains("untrusted"));
     cluster.is_served_by(&["tls", "unix"]).await;
 
-    // One that joins others of its name is checked before it starts.
+    // An instance that joins other instances of its service is checked before it starts.
     let more = format!("[{}, {late}]", services.join(", "));
     let logged = cluster.provider.reloads(|config| config.set("services", &more), "no TLS connection").await;
     assert!(logged.contains("shop-api@late"), "{logged}");
@@ -495,12 +495,12 @@ async fn statistics_metrics_taps_and_traces_have_the_http_status_and_never_the_q
         provider.awaits_sample(&name, count).await;
     }
     for (trace, (path, status)) in (1..).zip(requests) {
-        for seen in collector.awaits(&format!("{trace:032}"), 4).await {
-            let is_error = status == 500 || (status == 404 && seen.span.kind() == SpanKind::Client);
-            assert_eq!(seen.span.name, "shop-api/GET");
-            assert_eq!(seen.attribute("url.path").as_deref(), Some(path));
-            assert_eq!(seen.attribute("http.response.status_code"), Some(status.to_string()));
-            assert_eq!(seen.attribute("error.type"), is_error.then(|| status.to_string()));
+        for exported in collector.awaits(&format!("{trace:032}"), 4).await {
+            let is_error = status == 500 || (status == 404 && exported.span.kind() == SpanKind::Client);
+            assert_eq!(exported.span.name, "shop-api/GET");
+            assert_eq!(exported.attribute("url.path").as_deref(), Some(path));
+            assert_eq!(exported.attribute("http.response.status_code"), Some(status.to_string()));
+            assert_eq!(exported.attribute("error.type"), is_error.then(|| status.to_string()));
         }
     }
 }
@@ -571,7 +571,7 @@ async fn a_login_of_a_connection_reaches_other_clients_only_with_share_connectio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_provider_is_called_when_a_client_closes_unless_its_request_has_said_so() {
+async fn a_provider_is_called_when_a_client_closes_unless_its_request_announced_the_close() {
     let blue = Server::start("blue").await;
     let cluster = Cluster::start(&[blue.service("health: none")]).await;
     let notices = async || {
@@ -616,10 +616,10 @@ async fn websockets_and_event_streams_count_as_connections_at_both_nodes() {
     let blue = Server::start("blue").await;
     let cluster =
         Cluster::start_with(&[blue.service("")], |config| config.set("calls_per_client_max", "4")).await;
-    let mut held = Vec::new();
+    let mut open_streams = Vec::new();
     for _ in 0..5 {
         let events = cluster.request("GET", "/events").send().await.unwrap().error_for_status().unwrap();
-        held.push((events, cluster.websocket().await));
+        open_streams.push((events, cluster.websocket().await));
     }
     assert_eq!(cluster.metric("p2p_tcp_connections").await, Some(10.0));
     cluster.is_served_by(&["blue"]).await;

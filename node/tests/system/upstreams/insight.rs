@@ -1,4 +1,4 @@
-//! Findings, statistics, taps and the access log, and what only coordinators may ask of a member.
+//! Findings, statistics, taps and the access log, and the requests that only coordinators may send to a member.
 
 use super::{
     calls::{HELLO, two_nodes},
@@ -25,10 +25,10 @@ use std::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, Streaming};
 
-pub(super) async fn rows(client: &Client, by: &str) -> BTreeMap<String, StatsRow> {
+pub(super) async fn rows(client: &Client, grouping: &str) -> BTreeMap<String, StatsRow> {
     let stats = InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
     let rows = stats.expect("statistics").into_inner().rows.into_iter();
-    rows.filter(|row| row.by == by).map(|row| (row.name.clone(), row)).collect()
+    rows.filter(|row| row.by == grouping).map(|row| (row.name.clone(), row)).collect()
 }
 
 async fn next(tap: &mut Streaming<TapResponse>) -> Event {
@@ -64,9 +64,9 @@ async fn each_call_counts_once_and_is_tapped_with_its_instance_and_who_gave_its_
             process.fail_with(code);
             assert_eq!(admin.hello("x").await.err().map(|status| status.code()), code);
             let call = next_call(&mut tap).await;
-            let found =
+            let actual =
                 [&call.entry_node, &call.method, &call.node, &call.instance, &call.status, &call.source];
-            assert_eq!(found, [entry, HELLO, "w1", "blue", status, "service"]);
+            assert_eq!(actual, [entry, HELLO, "w1", "blue", status, "service"]);
             assert_eq!(process.last().get("p2p-call-id").unwrap(), &call.call_id);
         }
         let payload = Some(Payload::Json(r#"{"name": "x"}"#.to_owned()));
@@ -75,14 +75,18 @@ async fn each_call_counts_once_and_is_tapped_with_its_instance_and_who_gave_its_
         let call = next_call(&mut tap).await;
         assert_eq!((&*call.method, &*call.instance, call.attempts), (HELLO, "blue", 1));
     }
-    for (by, name) in [
+    for (grouping, name) in [
         ("service", ""),
         ("method", "SayHello"),
         ("instance", "w1/blue"),
         ("caller", "spiffe://test/admin/admin"),
     ] {
-        let row = &rows(&admins[1], by).await[name];
-        assert_eq!((row.calls, row.errors["NOT_FOUND"], row.failed, row.in_flight), (8, 2, 0, 0), "{by}");
+        let row = &rows(&admins[1], grouping).await[name];
+        assert_eq!(
+            (row.calls, row.errors["NOT_FOUND"], row.failed, row.in_flight),
+            (8, 2, 0, 0),
+            "{grouping}"
+        );
     }
     let sample = format!("p2p_upstream_requests_total{{service=\"{GREETER}@blue\",code=\"OK\"}}");
     admins[1].awaits_sample(&sample, 6.0).await;
@@ -197,10 +201,10 @@ async fn awaits_findings(client: &Client, texts: &[&str]) {
     eventually("the findings", async || {
         let stats =
             InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
-        let found = stats.expect("statistics").into_inner().findings;
-        let fits =
-            found.len() == texts.len() && found.iter().zip(texts).all(|(it, text)| it.summary.contains(text));
-        if fits { Ok(()) } else { Err(format!("{found:?}")) }
+        let findings = stats.expect("statistics").into_inner().findings;
+        let fits = findings.len() == texts.len()
+            && findings.iter().zip(texts).all(|(finding, text)| finding.summary.contains(text));
+        if fits { Ok(()) } else { Err(format!("{findings:?}")) }
     })
     .await;
 }
@@ -247,8 +251,8 @@ async fn a_misspelled_listener_and_a_missing_primary_are_findings_but_a_standby_
     eventually("both instances in that finding", async || {
         let stats =
             InsightServiceClient::new(admin.channel.clone()).get_stats(GetStatsRequest::default()).await;
-        let what = stats.unwrap().into_inner().findings.remove(0).what;
-        if what.matches("HTTP 503").count() == 2 { Ok(()) } else { Err(what) }
+        let description = stats.unwrap().into_inner().findings.remove(0).what;
+        if description.matches("HTTP 503").count() == 2 { Ok(()) } else { Err(description) }
     })
     .await;
     has_primary.store(true, Ordering::Relaxed);

@@ -22,13 +22,13 @@ async fn awaits_instances(client: &Client, expected: &[&str]) {
     eventually("the instances", async || {
         let providers =
             find(client).await.map_err(|status| status.to_string())?.unwrap_or_default().providers;
-        let found: Vec<_> = providers
+        let actual: Vec<_> = providers
             .iter()
             .map(|provider| {
                 format!("{} {} {}", provider.instance, provider.labels["slot"], provider.state().as_str())
             })
             .collect();
-        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+        if actual == expected { Ok(()) } else { Err(format!("{actual:?}")) }
     })
     .await;
 }
@@ -47,10 +47,10 @@ async fn each_instance_has_its_own_labels_health_and_drain() {
             .unwrap();
     }
     awaits_instances(&far, &["blue 1 serving", "green 2 serving"]).await;
-    let mut seen = BTreeSet::new();
+    let mut responders = BTreeSet::new();
     eventually("both to get calls", async || {
-        seen.insert(far.hello("x").await.unwrap().node);
-        if seen.len() == 2 { Ok(()) } else { Err(format!("{seen:?}")) }
+        responders.insert(far.hello("x").await.unwrap().node);
+        if responders.len() == 2 { Ok(()) } else { Err(format!("{responders:?}")) }
     })
     .await;
 
@@ -82,7 +82,7 @@ async fn each_instance_has_its_own_labels_health_and_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registration_says_what_it_replaces_and_a_mistyped_address_replaces_nothing() {
+async fn a_registration_names_the_replaced_upstream_and_a_mistyped_address_replaces_nothing() {
     let (process, home) = (Process::start("tcp", Kind::default()).await, tempfile::tempdir().unwrap());
     let socket = |name: &str| format!("unix://{}/{name}", home.path().display());
     let listener =
@@ -96,11 +96,11 @@ async fn a_registration_says_what_it_replaces_and_a_mistyped_address_replaces_no
     let admin = certificates.client(&node, "admin").await;
     register(&admin, registration(&process.url())).await.unwrap();
 
-    for (address, why) in [(socket("greter"), "No such file"), (socket("node"), "own listen_socket")] {
+    for (address, reason) in [(socket("greter"), "No such file"), (socket("node"), "own listen_socket")] {
         let request =
             RegisterServiceRequest { file_descriptor_set: DESCRIPTORS.into(), ..registration(&address) };
         let status = register(&admin, request).await.unwrap_err();
-        assert!(status.message().contains(why), "{status}");
+        assert!(status.message().contains(reason), "{status}");
     }
     awaits_greeting(&admin, "tcp").await;
 

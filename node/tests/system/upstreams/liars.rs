@@ -1,8 +1,8 @@
-//! Processes that lie about their methods, in what they answer or in the descriptors that they provide.
+//! Processes that lie about their methods, in their responses or in the descriptors that they provide.
 
 use super::{
     calls::HELLO,
-    hostile::{http2, node, refused, unasked},
+    hostile::{http2, node, refused, static_registration},
     process::{Kind, Process, Reflection},
     registrations::{register, registration},
 };
@@ -21,8 +21,8 @@ use tokio::net::TcpListener;
 use tonic::{Code, Status, body::Body};
 use tonic_reflection::pb::v1::{
     ErrorResponse, FileDescriptorResponse, ServerReflectionRequest, ServerReflectionResponse,
-    server_reflection_request::MessageRequest as Ask,
-    server_reflection_response::MessageResponse as Answer,
+    server_reflection_request::MessageRequest,
+    server_reflection_response::MessageResponse,
     server_reflection_server::{ServerReflection, ServerReflectionServer},
 };
 
@@ -37,20 +37,20 @@ fn forged() -> Response<Body> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_lies_about_its_methods_answers_for_itself() {
+async fn a_process_that_lies_about_its_methods_gives_the_caller_its_own_status() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
-    register(&client, unasked(http2(unimplemented).await)).await.expect("registered");
+    register(&client, static_registration(http2(unimplemented).await)).await.expect("registered");
     let status = client.hello("x").await.expect_err("it lied");
     assert_eq!((status.code(), status.message()), (Code::Unimplemented, "what is that?"));
     // Headers that only nodes may set are removed.
-    register(&client, unasked(http2(forged).await)).await.expect("registered");
+    register(&client, static_registration(http2(forged).await)).await.expect("registered");
     let status = client.hello("x").await.expect_err("refused");
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "try elsewhere"));
     assert!(status.metadata().get("p2p-unprocessed").is_none());
 }
 
-/// A process whose reflection service answers every request with these files.
+/// A process whose reflection service responds to every request with these files.
 #[derive(Clone)]
 struct Liar(Arc<Vec<Vec<u8>>>);
 
@@ -67,11 +67,13 @@ impl ServerReflection for Liar {
         let files = self.0.clone();
         let responses = request.into_inner().map(move |request| {
             let message = match request?.message_request {
-                Some(Ask::FileContainingSymbol(_) | Ask::FileByFilename(_)) if !files.is_empty() => {
+                Some(MessageRequest::FileContainingSymbol(_) | MessageRequest::FileByFilename(_))
+                    if !files.is_empty() =>
+                {
                     let file_descriptor_proto = files.to_vec();
-                    Answer::FileDescriptorResponse(FileDescriptorResponse { file_descriptor_proto })
+                    MessageResponse::FileDescriptorResponse(FileDescriptorResponse { file_descriptor_proto })
                 }
-                _ => Answer::ErrorResponse(ErrorResponse {
+                _ => MessageResponse::ErrorResponse(ErrorResponse {
                     error_code: 13,
                     error_message: "no\u{7}".to_owned(),
                 }),
@@ -138,7 +140,7 @@ async fn a_process_whose_reflection_is_faulty_is_registered_without_a_schema() {
         file.dependency.push("nowhere.proto".to_owned());
         vec![file.encode_to_vec()]
     };
-    for (files, why) in [
+    for (files, reason) in [
         (vec![huge.encode_to_vec()], "more than 1048576 bytes"),
         (with(&many), "more than 256 files"),
         (vec![many_methods], "more than 512 methods"),
@@ -151,11 +153,11 @@ async fn a_process_whose_reflection_is_faulty_is_registered_without_a_schema() {
         let address = liar(files).await;
         let request = registration(&format!("http://{address}"));
         let response = RegistryServiceClient::new(client.channel.clone()).register_service(request).await;
-        let RegisterServiceResponse { warnings, service, .. } = response.expect(why).into_inner();
-        assert!(warnings[0].contains(why) && !warnings[0].contains('\u{7}'), "{warnings:?}");
+        let RegisterServiceResponse { warnings, service, .. } = response.expect(reason).into_inner();
+        assert!(warnings[0].contains(reason) && !warnings[0].contains('\u{7}'), "{warnings:?}");
         assert!(
             service.is_some_and(|service| service.methods.is_empty() && service.state() == ServiceState::Serving),
-            "{why}"
+            "{reason}"
         );
         // The process itself responds.
         let status = client.hello("x").await.unwrap_err();

@@ -17,12 +17,12 @@
 //! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
 //! | `http_services` | HTTP requests from the router to their servers |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
-//! | `defaults` | who may make a call that no rule lists, and whose forwarded certificates count |
+//! | `defaults` | who may make a call that no rule lists, and whose forwarded certificates are trusted |
 //! | `relays` | outbound-only nodes and their relays; `scripts/e2e/test_nat.py` adds NAT and broken links |
 //! | `web` | Connect and gRPC-Web, CORS, the public certificate; `scripts/e2e/test_web_clients.py` adds the clients of others |
 //! | `states` | draining, disabling and health, and who takes over |
 //! | `silence` `restarts` | frozen hosts and processes, dead connections, stalled uploads; what callers see of a restart |
-//! | `hostile` `liars` | processes that answer nonsense, hang, hang up or lie: a precise status, and a counter |
+//! | `hostile` `liars` | processes that send nonsense, hang, hang up or lie: a precise status, and a counter |
 //! | `collector` `traces` | a trace collector; one trace across nodes and processes |
 
 mod backpressure;

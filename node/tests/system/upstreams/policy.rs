@@ -27,20 +27,20 @@ pub(super) fn policies(client: &Client) -> PolicyServiceClient<Channel> {
     PolicyServiceClient::new(client.channel.clone())
 }
 
-async fn held(client: &Client) -> PolicyInfo {
+async fn current_policy(client: &Client) -> PolicyInfo {
     policies(client).get_policy(GetPolicyRequest::default()).await.expect("a response").into_inner()
 }
 
 /// Applies `document`, or rolls back if it is empty, and waits until all live nodes enforce it. A document with rules and
 /// without `providers` lets any node provide any service.
 pub(super) async fn apply(admin: &Client, document: &str) {
-    let (base_version, rollback) = (held(admin).await.version, document.is_empty());
+    let (base_version, rollback) = (current_policy(admin).await.version, document.is_empty());
     let lacks_providers = document.contains("access:") && !document.contains("providers:");
     let document = if lacks_providers { format!("{document}\n{ANY_PROVIDER}") } else { document.to_owned() };
     let request = ApplyPolicyRequest { base_version, document, rollback };
     policies(admin).apply_policy(request).await.expect("applied");
     eventually("all to enforce it", async || {
-        let missing = held(admin).await.missing;
+        let missing = current_policy(admin).await.missing;
         if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
     })
     .await;
@@ -62,7 +62,7 @@ pub(super) async fn hello(
 }
 
 /// The caller as the service sees it, or the code of the refusal.
-pub(super) async fn seen(channel: &Channel, metadata: &[(&'static str, &str)]) -> Result<String, Code> {
+pub(super) async fn caller_of(channel: &Channel, metadata: &[(&'static str, &str)]) -> Result<String, Code> {
     hello(channel, metadata).await.map(|reply| reply.caller).map_err(|status| status.code())
 }
 
@@ -90,7 +90,7 @@ async fn any_node_finds_out_which_members_enforce_a_version() {
     apply(&admin, &allow("admin")).await;
     let request = ApplyPolicyRequest { base_version: 1, document: allow("token"), rollback: false };
     let applied = policies(&admin).apply_policy(request).await.unwrap().into_inner();
-    for info in [applied, held(&at_worker).await] {
+    for info in [applied, current_policy(&at_worker).await] {
         assert_eq!((info.version, info.nodes, info.enforced), (2, 2, 2), "{info:?}");
     }
     w1.signal(Signal::STOP);
@@ -119,12 +119,12 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
     apply(&admin, &(workloads.clone() + &allow("'workload:orders', admin"))).await;
 
     let (orders, denied) = (local::connect(&socket).await, Err(Code::PermissionDenied));
-    assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
-    assert_eq!(seen(&admin.channel, &[]).await.unwrap(), "spiffe://test/admin/admin");
+    assert_eq!(caller_of(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
+    assert_eq!(caller_of(&admin.channel, &[]).await.unwrap(), "spiffe://test/admin/admin");
     let refusal = at_web.hello("you").await.unwrap_err();
     assert!(refusal.message().contains("web-1 is a worker, so it is not trusted to forward"), "{refusal}");
     let thief = certificates.client(&w1, "thief").await.channel;
-    let claim = async |id| seen(&thief, &[("p2p-hop", "1"), ("p2p-principal", id)]).await;
+    let claim = async |id| caller_of(&thief, &[("p2p-hop", "1"), ("p2p-principal", id)]).await;
     for id in ["spiffe://test/admin/admin", "spiffe://test/workload/orders", "spiffe://test/workload/other"] {
         assert_eq!(claim(id).await, denied, "{id}");
     }
@@ -147,7 +147,7 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
     ] {
         assert_eq!(explain(at, who).await.allowed, expected, "{who}");
     }
-    assert_eq!(seen(&certificates.anonymous(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
+    assert_eq!(caller_of(&certificates.anonymous(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
 
     let at_w1 = certificates.client(&w1, "admin").await;
     let health = at_w1.http(true).get(at_w1.url("/health?callers")).send().await.unwrap();
@@ -168,8 +168,8 @@ async fn a_workload_needs_no_credentials_and_a_stolen_worker_gains_only_its_own(
     assert!(!claim("spiffe://test/admin/admin").await.unwrap().contains("admin"));
     apply(&admin, &(workloads + "mode: audit\ndefault: deny")).await;
     assert_eq!(claim("spiffe://test/workload/orders").await, denied);
-    assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/worker/web-1", "as without a policy");
-    assert_eq!(seen(&certificates.anonymous(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
+    assert_eq!(caller_of(&orders, &[]).await.unwrap(), "spiffe://test/worker/web-1", "as without a policy");
+    assert_eq!(caller_of(&certificates.anonymous(&w1).await.channel, &[]).await, Err(Code::Unauthenticated));
     at_w1.awaits_sample("p2p_access_decisions_total{result=\"audited\"}", 1.0).await;
 }
 
@@ -209,11 +209,14 @@ async fn a_new_deny_ends_streams_and_bad_changes_change_nothing() {
         assert!(refusal.message().contains(text), "{refusal}");
     }
     assert_eq!(
-        (held(&admin).await.version, admin.hello("you").await.unwrap_err().code()),
+        (current_policy(&admin).await.version, admin.hello("you").await.unwrap_err().code()),
         (2, Code::PermissionDenied)
     );
     apply(&admin, "").await;
-    assert_eq!((held(&admin).await.document, admin.hello("you").await.is_ok()), (allow("admin"), true));
+    assert_eq!(
+        (current_policy(&admin).await.document, admin.hello("you").await.is_ok()),
+        (allow("admin"), true)
+    );
     w1.reloads(|config| config.set("access", "[{methods: ['demo.*'], allow: [node]}]"), "reload: done").await;
     assert_eq!(
         admin.hello("you").await.unwrap_err().code(),
@@ -223,7 +226,7 @@ async fn a_new_deny_ends_streams_and_bad_changes_change_nothing() {
     let explained = explain(&admin, "").await;
     assert!(!explained.allowed && explained.reason.contains("w1 refuses it"), "{explained:?}");
     assert_eq!(
-        seen(&certificates.client(&w1, "c1").await.channel, &[]).await,
+        caller_of(&certificates.client(&w1, "c1").await.channel, &[]).await,
         Err(Code::PermissionDenied),
         "and never widens it"
     );
@@ -237,20 +240,20 @@ async fn a_delegated_subject_counts_only_within_may_issue() {
     let admin = certificates.client(&c1, "admin").await;
     admin.awaits_provider(HELLO, "w1").await;
     apply(&admin, &allow("ci-7, billing")).await;
-    let issue = async |by: Option<&str>, subject: &str, may_issue: &[&str]| {
+    let issue = async |issuer: Option<&str>, subject: &str, may_issue: &[&str]| {
         let mut request = Request::new(IssueTokenRequest {
             subject: subject.to_owned(),
             scope: vec!["demo.*".to_owned(), "p2p.v1.AuthService/IssueToken".to_owned()],
             may_issue: may_issue.iter().map(|glob| (*glob).to_owned()).collect(),
             ttl_seconds: 0,
         });
-        if let Some(token) = by {
+        if let Some(token) = issuer {
             request.metadata_mut().insert("authorization", token.parse().unwrap());
         }
         let issued = AuthServiceClient::new(admin.channel.clone()).issue_token(request).await;
         issued.map(|issued| format!("Bearer {}", issued.into_inner().token)).map_err(|status| status.code())
     };
-    let call = async |token: String| seen(&admin.channel, &[("authorization", &token)]).await;
+    let call = async |token: String| caller_of(&admin.channel, &[("authorization", &token)]).await;
     let (free, limited) =
         (issue(None, "old", &[]).await.unwrap(), issue(None, "ci", &["ci-*"]).await.unwrap());
     assert_eq!(call(issue(Some(&free), "billing", &[]).await.unwrap()).await, Err(Code::PermissionDenied));
@@ -315,7 +318,7 @@ async fn routes_steer_by_labels_and_keys_from_every_entry_node() {
     apply(&admin, &route(2, 1, ", hash_on: X-User-Id, idempotent: true")).await;
     let before = spread(&admin).await;
     assert_eq!(before, spread(&at_w1).await);
-    assert!(["b1", "b2", "g1"].iter().all(|name| before.iter().any(|seen| seen == name)), "{before:?}");
+    assert!(["b1", "b2", "g1"].iter().all(|name| before.iter().any(|node| node == name)), "{before:?}");
     processes.pop().unwrap().kill().await;
     let after = spread(&admin).await;
     assert!(
@@ -385,7 +388,7 @@ async fn a_node_that_has_lost_its_policy_stays_closed_until_an_admin_applies_one
             .await;
     for (version, lost) in [(1, "policy.json"), (2, "")] {
         apply(&certificates.client(&c1, "admin").await, "default: deny").await;
-        assert_eq!(held(&certificates.client(&c1, "admin").await).await.version, version);
+        assert_eq!(current_policy(&certificates.client(&c1, "admin").await).await.version, version);
         c1.signal(Signal::KILL);
         c1.ends().await;
         let lost = c1.state_directory().join(lost);
@@ -395,7 +398,7 @@ async fn a_node_that_has_lost_its_policy_stays_closed_until_an_admin_applies_one
         c1 = c1.start_again(Binary::Node).await;
         let admin = certificates.client(&c1, "admin").await;
         awaits_refusal(&admin, "policy.json is missing").await;
-        assert!(held(&admin).await.closed.contains("policy.json is missing"));
+        assert!(current_policy(&admin).await.closed.contains("policy.json is missing"));
         assert_eq!(admin.http(true).get(admin.url("/readyz")).send().await.unwrap().status(), 503);
     }
     let admin = certificates.client(&c1, "admin").await;
@@ -421,9 +424,13 @@ async fn a_workload_is_a_client_with_credentials() {
     apply(&admin, &(workloads + &allow("authenticated"))).await;
     let orders = local::connect(&socket).await;
     for _ in 0..3 {
-        assert_eq!(seen(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
+        assert_eq!(caller_of(&orders, &[]).await.unwrap(), "spiffe://test/workload/orders");
     }
-    assert_eq!(seen(&orders, &[]).await, Err(Code::ResourceExhausted), "its own limit, in any letter case");
+    assert_eq!(
+        caller_of(&orders, &[]).await,
+        Err(Code::ResourceExhausted),
+        "its own limit, in any letter case"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -445,7 +452,7 @@ async fn a_policy_outlives_its_evicted_signer() {
     let g1 =
         TestNode::start(Binary::Greeter, certificates.config("g1").seeds(&[&w1.address.to_string()])).await;
     awaits_refusal(&certificates.client(&g1, "admin").await, "its default is deny").await;
-    assert_eq!(held(&admin).await.version, 1);
+    assert_eq!(current_policy(&admin).await.version, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -460,7 +467,9 @@ async fn the_loser_of_a_partition_is_reported_and_can_be_read() {
     let _bridge =
         TestNode::start(Binary::Node, worker(&certificates, &c1, "[]").seeds(&[&both[0], &both[1]])).await;
     eventually("one policy", async || {
-        Some(held(&loser).await.document).filter(|document| document != "default: deny").map_or(Ok(()), Err)
+        Some(current_policy(&loser).await.document)
+            .filter(|document| document != "default: deny")
+            .map_or(Ok(()), Err)
     })
     .await;
     let discarded = policies(&loser).get_policy(GetPolicyRequest { discarded: true }).await.unwrap();

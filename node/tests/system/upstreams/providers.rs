@@ -2,7 +2,7 @@
 
 use super::{
     calls::{HELLO, two_nodes, two_open_nodes},
-    hostile::{streams, unasked},
+    hostile::{static_registration, streams},
     policy::{apply, explain, hello},
     process::{GREETER, Kind, Process},
     registrations::register,
@@ -95,7 +95,7 @@ async fn no_spelling_of_a_path_gets_around_a_rule_and_anonymous_callers_learn_no
     });
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (c1, w1) = two_nodes(&certificates, "[]").await;
-    register(&certificates.client(&w1, "admin").await, unasked(process.await)).await.unwrap();
+    register(&certificates.client(&w1, "admin").await, static_registration(process.await)).await.unwrap();
     let admin = certificates.client(&c1, "admin").await;
     admin.awaits_provider(HELLO, "w1").await;
     let rules =

@@ -68,9 +68,9 @@ async fn a_registration_serves_the_cluster_survives_a_restart_and_can_be_taken_b
     assert!(!upstream.configured && upstream.healthy && upstream.lease_expires_at.is_some());
     far.awaits_provider(HELLO, "w1").await;
     assert_eq!(far.hello("x").await.expect("greeted").node, "process");
-    let seen = find(&far).await.expect("listed").expect("known");
-    assert!(seen.upstream.is_none() && seen.providers[0].node_id == "w1", "{seen:?}");
-    assert_eq!(seen.providers[0].labels, labels, "as the node publishes them");
+    let listed = find(&far).await.expect("listed").expect("known");
+    assert!(listed.upstream.is_none() && listed.providers[0].node_id == "w1", "{listed:?}");
+    assert_eq!(listed.providers[0].labels, labels, "as the node publishes them");
 
     w1.signal(Signal::TERM);
     let w1 = w1.start_again(Binary::Node).await;
@@ -103,7 +103,7 @@ async fn a_registration_serves_the_cluster_survives_a_restart_and_can_be_taken_b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_may_not_be_registered_is_refused_with_a_reason() {
+async fn a_forbidden_registration_is_refused_with_a_reason() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
     let spiffe: p2p_types::SpiffeId = "spiffe://test/worker/w1".parse().expect("an id");
@@ -124,7 +124,7 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
     let w1 = TestNode::start(Binary::Node, worker(&certificates, &c1, &services)).await;
     let admin = certificates.client(&c1, "admin").await;
 
-    for (request, code, why) in [
+    for (request, code, reason) in [
         (registration("http://192.0.2.1:50051"), Code::PermissionDenied, "register_remote_upstreams true"),
         (
             registration("http://elsewhere.example:1"),
@@ -165,8 +165,8 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
             "package.Service",
         ),
     ] {
-        let status = register(&admin, request).await.expect_err(why);
-        assert!(status.code() == code && status.message().contains(why), "{status}");
+        let status = register(&admin, request).await.expect_err(reason);
+        assert!(status.code() == code && status.message().contains(reason), "{status}");
     }
     assert!(find(&admin).await.expect("listed").is_none(), "nothing was registered");
     assert!(!admin.metrics().await.contains("demo.v1.Greetr"), "a name that was misspelt has no series");
@@ -181,8 +181,8 @@ async fn what_may_not_be_registered_is_refused_with_a_reason() {
         status.code() == Code::PermissionDenied && status.message().contains("grants shop.*"),
         "{status}"
     );
-    let found = find(&admin).await.expect("listed").expect("configured");
-    assert!(found.upstream.expect("here").problem.contains("grants shop.*"));
+    let listed = find(&admin).await.expect("listed").expect("configured");
+    assert!(listed.upstream.expect("here").problem.contains("grants shop.*"));
     assert_eq!(process.calls(), 0);
 }
 
@@ -197,9 +197,9 @@ async fn a_lease_lasts_while_the_process_responds_even_if_it_does_not_serve() {
     let ends = |service: ServiceInfo| service.upstream?.lease_expires_at.map(|at| at.seconds);
     let first = ends(register(&admin, request).await.expect("registered")).expect("a lease");
     eventually("checks to renew the lease", async || {
-        let found = find(&admin).await.map_err(|status| status.to_string())?.and_then(ends);
+        let expiry = find(&admin).await.map_err(|status| status.to_string())?.and_then(ends);
         // The first lease has expired, and the registration is still there.
-        if found.is_some_and(|end| end > first + 1) { Ok(()) } else { Err(format!("{first} {found:?}")) }
+        if expiry.is_some_and(|end| end > first + 1) { Ok(()) } else { Err(format!("{first} {expiry:?}")) }
     })
     .await;
     process.kill().await;
@@ -228,34 +228,34 @@ async fn configured_services_follow_a_reload_and_no_call_is_lost_to_a_new_upstre
     let stop = Arc::new(AtomicBool::new(false));
     let (caller, stopped) = (admin.clone(), stop.clone());
     let calls = tokio::spawn(async move {
-        let mut answered = Vec::new();
+        let mut responses = Vec::new();
         while !stopped.load(Ordering::Relaxed) {
-            answered.push(caller.hello("x").await.map(|reply| reply.node));
+            responses.push(caller.hello("x").await.map(|reply| reply.node));
         }
-        answered
+        responses
     });
     let services = service(&second, "");
     node.reloads(|config| config.set("services", &services), "applied=\"services\"").await;
     assert_eq!(admin.hello("x").await.expect("greeted").node, "second");
     stop.store(true, Ordering::Relaxed);
     for response in calls.await.expect("called") {
-        let by = response.expect("no call is lost");
-        assert_matches!(by.as_str(), "first" | "second", "{by}");
+        let responder = response.expect("no call is lost");
+        assert_matches!(responder.as_str(), "first" | "second", "{responder}");
     }
 
     // If the new upstream is down, the previous one does not stay in use.
     let services = service(&second, ", max_concurrent: 3");
     second.kill().await;
-    let told = node.reloads(|config| config.set("services", &services), "applied=\"services\"").await;
-    assert!(!told.contains("needs_restart"), "{told}");
-    let found = find(&admin).await.expect("listed");
-    assert!(found.is_none_or(|found| found.state() != ServiceState::Serving));
+    let logged = node.reloads(|config| config.set("services", &services), "applied=\"services\"").await;
+    assert!(!logged.contains("needs_restart"), "{logged}");
+    let listed = find(&admin).await.expect("listed");
+    assert!(listed.is_none_or(|listed| listed.state() != ServiceState::Serving));
     admin.hello("x").await.expect_err("nobody serves");
 
     // A service that the configuration no longer names can be registered.
     node.config.keys.remove("services");
     node.reloads(|config| config, "applied=\"services\"").await;
-    assert!(find(&admin).await.expect("listed").is_none_or(|found| found.upstream.is_none()));
+    assert!(find(&admin).await.expect("listed").is_none_or(|listed| listed.upstream.is_none()));
     let calls = first.calls();
     register(&admin, registration(&first.url())).await.expect("registered");
     node.reloads(|config| config, "nothing has changed").await;

@@ -25,8 +25,8 @@ async fn member(certificates: &Certificates, name: &str, seed: &TestNode, keys: 
 async fn awaits_relays(client: &Client, node: &str, relays: &[&str]) {
     eventually("its relays", async || {
         let members = client.members().await.map_err(|status| status.to_string())?;
-        let found = members.iter().find(|member| member.node_id == node).ok_or("unknown")?;
-        if found.outbound_only && found.via == relays { Ok(()) } else { Err(format!("{found:?}")) }
+        let listed = members.iter().find(|member| member.node_id == node).ok_or("unknown")?;
+        if listed.outbound_only && listed.via == relays { Ok(()) } else { Err(format!("{listed:?}")) }
     })
     .await;
 }
@@ -42,9 +42,10 @@ async fn awaits_advice(client: &Client, problem: &str, fix: &str) {
     eventually("the advice", async || {
         let stats =
             InsightServiceClient::new(client.channel.clone()).get_stats(GetStatsRequest::default()).await;
-        let found = stats.map_err(|status| status.to_string())?.into_inner().findings;
-        let given = found.iter().any(|finding| finding.what.contains(problem) && finding.fix.contains(fix));
-        if given { Ok(()) } else { Err(format!("{found:?}")) }
+        let findings = stats.map_err(|status| status.to_string())?.into_inner().findings;
+        let given =
+            findings.iter().any(|finding| finding.what.contains(problem) && finding.fix.contains(fix));
+        if given { Ok(()) } else { Err(format!("{findings:?}")) }
     })
     .await;
 }

@@ -110,7 +110,7 @@ async fn the_ca_of_a_trace_collector_follows_its_file_and_outlasts_an_empty_one(
             let before = collector.all().len();
             certificates.client(&node, "admin").await.members().await.unwrap();
             eventually("a span", async || match collector.all().get(before) {
-                Some(seen) if seen.node == "c1" => Ok(()),
+                Some(reply) if reply.node == "c1" => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await;

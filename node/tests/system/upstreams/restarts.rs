@@ -15,12 +15,12 @@ use rustix::process::Signal;
 use tonic::{Code, Streaming};
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 
-/// Waits until calls fail with `why`. None fails with another code than UNAVAILABLE.
-async fn awaits_unavailable(client: &Client, why: &str) {
-    eventually(why, async || {
+/// Waits until calls fail with `reason`. No call fails with another code than UNAVAILABLE.
+async fn awaits_unavailable(client: &Client, reason: &str) {
+    eventually(reason, async || {
         let status = client.hello("x").await.err().ok_or("it is served")?;
         assert_eq!(status.code(), Code::Unavailable, "{status}");
-        if status.message().contains(why) { Ok(()) } else { Err(status.to_string()) }
+        if status.message().contains(reason) { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
 }

@@ -143,9 +143,9 @@ async fn without_a_name_all_that_reflection_lists_is_provided_and_remembered() {
     assert!(status.message().contains("name a service or a pattern"), "{status}");
 }
 
-async fn reflect(client: &Client, token: Option<&str>, ask: MessageRequest) -> MessageResponse {
-    let ask = ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
-    let mut request = Request::new(tokio_stream::iter([ask]));
+async fn reflect(client: &Client, token: Option<&str>, query: MessageRequest) -> MessageResponse {
+    let query = ServerReflectionRequest { host: String::new(), message_request: Some(query) };
+    let mut request = Request::new(tokio_stream::iter([query]));
     if let Some(token) = token {
         request
             .metadata_mut()
@@ -167,7 +167,7 @@ fn files(response: MessageResponse) -> Vec<FileDescriptorProto> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reflection_keeps_files_of_one_name_apart_and_shows_a_token_its_scope() {
+async fn reflection_separates_files_of_one_name_and_limits_a_token_to_its_scope() {
     let (process, home) = (Process::start("any", bare()).await, tempfile::tempdir().unwrap());
     let entries = ["a", "grpc.testing"].map(|package| {
         let folder = home.path().join(package);

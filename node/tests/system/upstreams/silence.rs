@@ -3,7 +3,7 @@
 use super::{
     calls::{HELLO, service, two_nodes, two_nodes_with, worker},
     connections::way_to,
-    hostile::{streams, unasked},
+    hostile::{static_registration, streams},
     process::{Kind, Process},
     registrations::{find, register, registration},
     states::awaits,
@@ -122,7 +122,7 @@ async fn a_sole_provider_whose_health_checks_time_out_keeps_getting_calls_each_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_survives_a_firewall_that_forgets_its_connection_on_either_leg() {
+async fn a_call_survives_a_firewall_that_forgets_its_connection_on_either_hop() {
     let process = Process::start("process", Kind::default()).await;
     let [to_node, to_process] = [(); 2].map(|()| Arc::new(watch::Sender::new(())));
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
@@ -165,7 +165,9 @@ async fn calls_go_on_beside_32_uploads_that_nobody_reads() {
     const BUDGET: usize = 16 << 20;
     let budget = |config: NodeConfig| config.set("buffer_max_bytes", &BUDGET.to_string());
     let (c1, w1) = two_nodes_with(&certificates, "[]", budget).await;
-    register(&certificates.client(&w1, "admin").await, unasked(process.await)).await.expect("registered");
+    register(&certificates.client(&w1, "admin").await, static_registration(process.await))
+        .await
+        .expect("registered");
     let client = certificates.client(&c1, "admin").await;
     client.awaits_provider(HELLO, "w1").await;
 
@@ -184,7 +186,7 @@ async fn calls_go_on_beside_32_uploads_that_nobody_reads() {
         .await
         .expect("the windows fill")
         .expect("open");
-    // Standing still is no event.
+    // No event signals that the sender has stalled, so wait for a quiet period.
     while timeout(Duration::from_millis(500), sent.changed()).await.is_ok() {
         assert!(*sent.borrow() < 2 * BUDGET, "more is buffered than the budgets of both nodes");
     }

@@ -1,4 +1,4 @@
-//! Services that are drained, disabled or unhealthy, and those that take over.
+//! Services that are drained, disabled or unhealthy, and the providers that take over.
 
 use super::{
     calls::{HELLO, service, two_nodes},
@@ -28,16 +28,16 @@ pub(crate) async fn set(client: &Client, state: ServiceState) -> Result<ServiceI
 
 /// Waits until the node sees the service in `state`.
 pub(crate) async fn awaits(client: &Client, state: ServiceState) -> ServiceInfo {
-    let mut found = None;
+    let mut listed = None;
     eventually(state.as_str(), async || {
-        found = find(client).await.map_err(|status| status.to_string())?;
-        match &found {
+        listed = find(client).await.map_err(|status| status.to_string())?;
+        match &listed {
             Some(service) if service.state() == state => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
     .await;
-    found.expect("found")
+    listed.expect("found")
 }
 
 /// The process behind `w1` and the node `g1`, which both provide the greeter.
@@ -71,7 +71,7 @@ impl TwoProviders {
     }
 }
 
-/// Callers that call without a pause. None of their calls may fail.
+/// Callers that call continuously. None of their calls may fail.
 struct Callers {
     stop: Arc<AtomicBool>,
     calls: Vec<JoinHandle<usize>>,
@@ -108,7 +108,7 @@ async fn draining_loses_no_call_and_lasts_until_it_is_enabled() {
     let TwoProviders { process, certificates, w1, near, far, _others } = TwoProviders::start().await;
     // Callers at both nodes, and one in the middle of a bidirectional stream with the process.
     let callers = Callers::start(&[&far, &near, &far, &near]);
-    let (asking, questions) = tokio::sync::mpsc::channel(1);
+    let (sender, questions) = tokio::sync::mpsc::channel(1);
     let mut questions = tonic::Request::new(tokio_stream::wrappers::ReceiverStream::new(questions));
     questions.metadata_mut().insert("p2p-target-node", "w1".parse().unwrap());
     let mut chat = near.greeter().chat(questions).await.expect("begun").into_inner();
@@ -125,18 +125,18 @@ async fn draining_loses_no_call_and_lasts_until_it_is_enabled() {
     })
     .await;
     let members = far.members().await.expect("listed");
-    let seen = members.iter().find(|node| node.node_id == "w1").expect("a member");
-    assert_eq!(seen.service_states.get("demo.v1.Greeter").map(String::as_str), Some("draining"));
+    let member = members.iter().find(|node| node.node_id == "w1").expect("a member");
+    assert_eq!(member.service_states.get("demo.v1.Greeter").map(String::as_str), Some("draining"));
     let settled = process.calls();
     for _ in 0..50 {
         assert_eq!(far.hello("x").await.expect("greeted").node, "g1");
         assert_eq!(near.hello("x").await.expect("greeted").node, "g1");
     }
     assert!(process.calls() <= settled + callers.calls.len(), "only calls that were on their way reach it");
-    asking.send(HelloRequest { name: "still here".to_owned() }).await.expect("open");
+    sender.send(HelloRequest { name: "still here".to_owned() }).await.expect("open");
     let reply = chat.message().await.expect("the conversation goes on").expect("a greeting");
     assert_eq!(reply.message, "Hello, still here!");
-    drop(asking);
+    drop(sender);
     assert!(chat.message().await.expect("ended well").is_none());
 
     callers.stop().await;
@@ -144,8 +144,8 @@ async fn draining_loses_no_call_and_lasts_until_it_is_enabled() {
     let w1 = w1.start_again(Binary::Node).await;
     let admin = certificates.client(&w1, "admin").await;
     eventually("the process to be known again", async || {
-        let found = find(&admin).await.map_err(|status| status.to_string())?;
-        let upstream = found.and_then(|service| service.upstream);
+        let listed = find(&admin).await.map_err(|status| status.to_string())?;
+        let upstream = listed.and_then(|service| service.upstream);
         let ready = upstream
             .as_ref()
             .is_some_and(|upstream| upstream.healthy && upstream.state() == ServiceState::Draining);
@@ -157,7 +157,7 @@ async fn draining_loses_no_call_and_lasts_until_it_is_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_disabled_is_refused_at_once_also_after_a_restart() {
+async fn calls_to_a_disabled_service_are_refused_at_once_also_after_a_restart() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
     let config = certificates.config("c1").set("services", &service(&process, ""));
@@ -171,8 +171,8 @@ async fn what_is_disabled_is_refused_at_once_also_after_a_restart() {
     node.signal(Signal::TERM);
     let node = node.start_again(Binary::Node).await;
     let admin = certificates.client(&node, "admin").await;
-    let found = awaits(&admin, ServiceState::Disabled).await;
-    assert!(found.upstream.expect("here").configured);
+    let listed = awaits(&admin, ServiceState::Disabled).await;
+    assert!(listed.upstream.expect("here").configured);
     assert_eq!(admin.hello("x").await.expect_err("refused").code(), Code::Unavailable);
     let status = set(&admin, ServiceState::NotServing).await.expect_err("no order");
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -187,7 +187,7 @@ async fn what_is_disabled_is_refused_at_once_also_after_a_restart() {
 
 /// Calls that other nodes have already sent there are refused unprocessed, and go to another provider.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_disabled_under_load_costs_no_call() {
+async fn disabling_a_service_under_load_loses_no_call() {
     let providers = TwoProviders::start().await;
     let TwoProviders { near, far, .. } = &providers;
     let callers = Callers::start(&[far; 8]);
@@ -204,7 +204,7 @@ async fn what_is_disabled_under_load_costs_no_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_registered_again_stays_drained_or_disabled_until_it_is_enabled() {
+async fn a_service_registered_again_stays_drained_or_disabled_until_it_is_enabled() {
     let process = Process::start("process", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
     let node = TestNode::start(Binary::Node, certificates.config("c1")).await;
@@ -235,8 +235,8 @@ async fn a_process_that_dies_is_avoided_and_comes_back_by_itself() {
     let address = process.kill().await;
     let status = far.hello("x").await.expect_err("nobody answers");
     assert_eq!(status.code(), Code::Unavailable);
-    let found = awaits(&far, ServiceState::NotServing).await;
-    assert_eq!(found.providers[0].state(), ServiceState::NotServing);
+    let listed = awaits(&far, ServiceState::NotServing).await;
+    assert_eq!(listed.providers[0].state(), ServiceState::NotServing);
     let status = far.hello("x").await.expect_err("nobody provides it now");
     assert_eq!(error_details(&status).error_info().expect("a reason").reason, "NO_PROVIDER");
     let _again = Process::start_at("again", Kind::default(), address).await;
@@ -245,7 +245,7 @@ async fn a_process_that_dies_is_avoided_and_comes_back_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_health_that_a_process_tells_decides_whether_it_gets_calls() {
+async fn the_health_that_a_process_reports_decides_whether_it_gets_calls() {
     let process = Process::start("process", Kind { health: true, ..Kind::default() }).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
     let config = certificates.config("c1").set("services", &service(&process, ", health: grpc"));
@@ -253,21 +253,22 @@ async fn the_health_that_a_process_tells_decides_whether_it_gets_calls() {
     let admin = certificates.client(&node, "admin").await;
     admin.awaits_provider(HELLO, "c1").await;
     process.health.set_service_status(GREETER, tonic_health::ServingStatus::NotServing).await;
-    let found = awaits(&admin, ServiceState::NotServing).await;
-    assert!(found.upstream.expect("here").problem.contains("NOT_SERVING"));
+    let listed = awaits(&admin, ServiceState::NotServing).await;
+    assert!(listed.upstream.expect("here").problem.contains("NOT_SERVING"));
     process.health.set_service_status(GREETER, tonic_health::ServingStatus::Serving).await;
     awaits(&admin, ServiceState::Serving).await;
 
-    // A process without grpc.health.v1, although the configuration asks for it.
+    // A process without grpc.health.v1, although the configuration requires that service.
     let silent = Process::start("silent", Kind::default()).await;
     let config = certificates.config("c1").set("services", &service(&silent, ", health: grpc"));
     let node = TestNode::start(Binary::Node, config).await;
     let admin = certificates.client(&node, "admin").await;
     eventually("the problem to be told", async || {
-        let found = find(&admin).await.map_err(|status| status.to_string())?;
-        let problem = found.and_then(|service| service.upstream).map(|upstream| upstream.problem);
-        let told = problem.as_ref().is_some_and(|problem| problem.contains("health auto, tcp or none"));
-        if told { Ok(()) } else { Err(format!("{problem:?}")) }
+        let listed = find(&admin).await.map_err(|status| status.to_string())?;
+        let problem = listed.and_then(|service| service.upstream).map(|upstream| upstream.problem);
+        let is_reported =
+            problem.as_ref().is_some_and(|problem| problem.contains("health auto, tcp or none"));
+        if is_reported { Ok(()) } else { Err(format!("{problem:?}")) }
     })
     .await;
 }

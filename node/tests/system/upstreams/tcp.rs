@@ -71,7 +71,7 @@ async fn connect(address: SocketAddr, server: &TcpListener) -> (TcpStream, TcpSt
     (client, timeout(TIMEOUT, server.accept()).await.expect("dialled").expect("accepted").0)
 }
 
-/// All bytes until the end, and the error if it is none that is clean.
+/// All bytes until the end, and the error if the stream did not end cleanly.
 async fn rest(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> (Vec<u8>, Option<ErrorKind>) {
     let mut bytes = Vec::new();
     let ended = timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("an end");
@@ -108,21 +108,21 @@ async fn converse(seed: u64, (client, server): (TcpStream, TcpStream)) -> Vec<(V
             exchange(&mut second, &request, greeting.len())
         )
     };
-    let mut seen: Vec<_> = <[_; 2]>::from(timeout(TIMEOUT, both).await.expect("no deadlock")).into();
+    let mut outcomes: Vec<_> = <[_; 2]>::from(timeout(TIMEOUT, both).await.expect("no deadlock")).into();
     let (half_closes, resets) = (rng.random(), rng.random());
     if half_closes {
         first.shutdown().await.expect("open");
-        seen.push(rest(&mut second).await);
+        outcomes.push(rest(&mut second).await);
     }
     if resets {
         rustix::net::sockopt::set_socket_linger(&second, Some(Duration::ZERO)).expect("open");
         drop(second);
-        seen.push(rest(&mut first).await);
+        outcomes.push(rest(&mut first).await);
     } else {
         let respond = async move { second.write_all(&response).await.expect("written") };
-        seen.push(tokio::join!(respond, rest(&mut first)).1);
+        outcomes.push(tokio::join!(respond, rest(&mut first)).1);
     }
-    seen
+    outcomes
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,13 +138,14 @@ async fn statistics_have_the_bytes_of_open_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_ends_see_what_they_see_on_a_direct_connection() {
+async fn both_ends_observe_the_same_as_on_a_direct_connection() {
     let (path, server) = Path::to_one_server().await;
     for seed in 0..60 {
         let direct = converse(seed, connect(server.local_addr().unwrap(), &server).await).await;
         let routed = converse(seed, connect(path.listener, &server).await).await;
-        let ends =
-            |seen: &[(Vec<u8>, _)]| Vec::from_iter(seen.iter().map(|(bytes, end)| (bytes.len(), *end)));
+        let ends = |outcomes: &[(Vec<u8>, _)]| {
+            Vec::from_iter(outcomes.iter().map(|(bytes, end)| (bytes.len(), *end)))
+        };
         assert!(routed == direct, "seed {seed}: {:?} in place of {:?}", ends(&routed), ends(&direct));
     }
     path.admin.awaits_zero("p2p_tcp_connections").await;

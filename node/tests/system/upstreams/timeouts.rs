@@ -2,7 +2,7 @@
 
 use super::{
     calls::{HELLO, two_nodes_with},
-    hostile::{grpc, http2_that_hears},
+    hostile::{grpc, http2_with_headers},
     process::{Kind, Process},
     registrations::{register, registration},
 };
@@ -18,7 +18,7 @@ use tonic::Code;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_that_ends_a_call_is_named_and_each_can_be_lifted_while_the_node_runs() {
     // It responds only to calls that have no deadline.
-    let address = http2_that_hears(|headers| {
+    let address = http2_with_headers(|headers| {
         let has_deadline = headers.contains_key("grpc-timeout");
         async move {
             if has_deadline {

@@ -2,7 +2,7 @@
 
 use super::{
     calls::{HELLO, service, two_nodes_with},
-    collector::{Collector, Manner, Seen, hex},
+    collector::{Collector, ExportedSpan, Manner, hex},
     process::{Kind, Process},
 };
 use crate::support::{
@@ -28,25 +28,25 @@ async fn hello(client: &Client, traceparent: &str) -> Result<(), Status> {
     client.greeter().say_hello(request).await.map(drop)
 }
 
-fn find<'a>(spans: &'a [Seen], node: &str, kind: SpanKind, name: &str) -> &'a Seen {
-    let found: Vec<_> = spans.iter().filter(|seen| seen.is(node, kind, name)).collect();
-    assert_eq!(found.len(), 1, "{name} at {node} as {kind:?}: {spans:#?}");
-    found[0]
+fn find<'a>(spans: &'a [ExportedSpan], node: &str, kind: SpanKind, name: &str) -> &'a ExportedSpan {
+    let matching: Vec<_> = spans.iter().filter(|exported| exported.is(node, kind, name)).collect();
+    assert_eq!(matching.len(), 1, "{name} at {node} as {kind:?}: {spans:#?}");
+    matching[0]
 }
 
 /// Asserts that each span is a child of the one before it, and the first one a child of `caller`.
-fn assert_chain(caller: &str, chain: &[&Seen]) {
+fn assert_chain(caller: &str, chain: &[&ExportedSpan]) {
     let mut parent = caller.to_owned();
-    for seen in chain {
+    for exported in chain {
         assert_eq!(
-            hex(&seen.span.parent_span_id),
+            hex(&exported.span.parent_span_id),
             parent,
             "the parent of {} at {}",
-            seen.span.name,
-            seen.node
+            exported.span.name,
+            exported.node
         );
-        assert!(seen.span.end_time_unix_nano >= seen.span.start_time_unix_nano);
-        parent = hex(&seen.span.span_id);
+        assert!(exported.span.end_time_unix_nano >= exported.span.start_time_unix_nano);
+        parent = hex(&exported.span.span_id);
     }
 }
 
@@ -88,13 +88,13 @@ async fn one_trace(peer_stream: &str, protocol: &str) {
     let span = hex(&chain[3].span.span_id);
     assert_eq!(last.get("traceparent").expect("passed on"), &format!("00-{TRACE}-{span}-01"));
     assert_eq!(last.get("tracestate").expect("passed on"), "shop=1");
-    for seen in chain {
-        assert_eq!((seen.service.as_str(), seen.span.trace_state.as_str()), ("p2p-node", "shop=1"));
-        assert_eq!(seen.attribute("rpc.system.name").as_deref(), Some("grpc"));
-        assert_eq!(seen.attribute("rpc.method").as_deref(), Some(HELLO));
-        assert_eq!(seen.attribute("rpc.response.status_code").as_deref(), Some("OK"));
+    for exported in chain {
+        assert_eq!((exported.service.as_str(), exported.span.trace_state.as_str()), ("p2p-node", "shop=1"));
+        assert_eq!(exported.attribute("rpc.system.name").as_deref(), Some("grpc"));
+        assert_eq!(exported.attribute("rpc.method").as_deref(), Some(HELLO));
+        assert_eq!(exported.attribute("rpc.response.status_code").as_deref(), Some("OK"));
         assert_eq!(
-            (seen.attribute("error.type"), seen.span.status.clone().unwrap_or_default().code),
+            (exported.attribute("error.type"), exported.span.status.clone().unwrap_or_default().code),
             (None, 0)
         );
     }
@@ -117,7 +117,7 @@ async fn one_trace_leads_over_a_call_passed_through_to_a_process_with_the_right_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn generic_calls_belong_to_the_request_that_asked_for_them_and_errors_are_told() {
+async fn spans_of_generic_calls_belong_to_their_request_and_record_errors() {
     let collector = Collector::start(Manner::Takes).await;
     let process = Process::start("python", Kind::default()).await;
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
@@ -127,9 +127,9 @@ async fn generic_calls_belong_to_the_request_that_asked_for_them_and_errors_are_
     client.awaits_provider(HELLO, "w1").await;
 
     let call = serde_json::json!({"jsonrpc": "2.0", "id": 1, "method": HELLO, "params": {"name": ""}});
-    let asked = client.http(false).post(client.url("/rpc")).json(&call);
+    let request = client.http(false).post(client.url("/rpc")).json(&call);
     let response =
-        asked.header("traceparent", format!("00-{TRACE}-{CALLER}-01")).send().await.expect("an answer");
+        request.header("traceparent", format!("00-{TRACE}-{CALLER}-01")).send().await.expect("an answer");
     assert_eq!(response.status(), 200);
     let spans = collector.awaits(TRACE, 4).await;
     let chain = [
@@ -139,11 +139,12 @@ async fn generic_calls_belong_to_the_request_that_asked_for_them_and_errors_are_
         find(&spans, "w1", SpanKind::Client, HELLO),
     ];
     assert_chain(CALLER, &chain);
-    assert!(spans.iter().all(|seen| seen.service == "shop"));
-    let told = chain.map(|seen| (seen.attribute("rpc.response.status_code"), seen.attribute("error.type")));
+    assert!(spans.iter().all(|exported| exported.service == "shop"));
+    let statuses = chain
+        .map(|exported| (exported.attribute("rpc.response.status_code"), exported.attribute("error.type")));
     let invalid = || Some("INVALID_ARGUMENT".to_owned());
-    // The mistake is the caller's: an error for client spans, but not for server spans.
-    assert_eq!(told, [(None, None), (invalid(), invalid()), (invalid(), None), (invalid(), invalid())]);
+    // The caller is at fault: an error for client spans, but not for server spans.
+    assert_eq!(statuses, [(None, None), (invalid(), invalid()), (invalid(), None), (invalid(), invalid())]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,17 +165,18 @@ async fn the_sampler_decides_for_all_behind_it() {
     at_entry.awaits_provider(HELLO, "w1").await;
     // This sampler ignores the caller's decision, and it applies wherever the call goes.
     hello(&at_entry, &format!("00-{TRACE}-{CALLER}-01")).await.expect("greeted");
-    let told = process.last().get("traceparent").expect("told").to_str().expect("text").to_owned();
-    assert!(told.starts_with(&format!("00-{TRACE}-")) && told.ends_with("-00"), "{told}");
+    let forwarded = process.last().get("traceparent").expect("told").to_str().expect("text").to_owned();
+    assert!(forwarded.starts_with(&format!("00-{TRACE}-")) && forwarded.ends_with("-00"), "{forwarded}");
     at_entry.hello("you").await.expect("greeted");
-    let told = process.last().get("traceparent").expect("told").to_str().expect("text").to_owned();
-    assert!(told.ends_with("-00"), "{told}");
+    let forwarded = process.last().get("traceparent").expect("told").to_str().expect("text").to_owned();
+    assert!(forwarded.ends_with("-00"), "{forwarded}");
     // The other node records traces that begin there.
     at_provider.hello("you").await.expect("greeted");
     let trace = process.last().get("traceparent").expect("told").to_str().expect("text")[3..35].to_owned();
     collector.awaits(&trace, 2).await;
-    let others = collector.all().into_iter().filter(|seen| hex(&seen.span.trace_id) != trace);
-    let others: Vec<_> = others.filter(|seen| seen.node == "c1" || seen.span.name == HELLO).collect();
+    let others = collector.all().into_iter().filter(|exported| hex(&exported.span.trace_id) != trace);
+    let others: Vec<_> =
+        others.filter(|exported| exported.node == "c1" || exported.span.name == HELLO).collect();
     assert!(others.is_empty(), "{others:#?}");
 }
 
@@ -233,9 +235,9 @@ async fn the_log_names_the_trace_of_a_request_and_the_module_in_text_and_in_json
         let config = certificates.config("c1").set("log_level", "info,p2p_node::auth=debug");
         let mut node = TestNode::start(Binary::Node, config.set("log_format", format)).await;
         let client = certificates.client(&node, "admin").await;
-        let asked = client.http(false).get(client.url("/cluster/nodes")).bearer_auth("no.such.token");
-        let asked = asked.header("traceparent", format!("00-{TRACE}-{CALLER}-01"));
-        assert_eq!(asked.send().await.expect("an answer").status(), 401);
+        let request = client.http(false).get(client.url("/cluster/nodes")).bearer_auth("no.such.token");
+        let request = request.header("traceparent", format!("00-{TRACE}-{CALLER}-01"));
+        assert_eq!(request.send().await.expect("an answer").status(), 401);
         let line = node.logs("authentication failed").await;
         match format {
             "json" => {

@@ -98,8 +98,8 @@ async fn connect_carries_messages_metadata_timeouts_and_errors() {
         let reply =
             json!({"message": "Hello, you!", "node": "process", "caller": "spiffe://test/admin/admin"});
         assert_eq!(response.json::<Value>().await.unwrap(), reply);
-        let seen = web.process.last();
-        assert!(seen.contains_key("grpc-timeout") && !seen.contains_key("cookie"), "{seen:?}");
+        let received = web.process.last();
+        assert!(received.contains_key("grpc-timeout") && !received.contains_key("cookie"), "{received:?}");
 
         let (status, error) = unary(web.post(http2, "SayHello", JSON, "{}")).await;
         assert_eq!((status, &error["code"]), (400, &json!("invalid_argument")));
@@ -203,8 +203,8 @@ async fn bad_requests_get_the_error_of_their_protocol() {
         (web.post(false, "Repeat", JSON, "{}"), 415, "invalid_argument", STREAM),
         (web.post(false, "SayHallo", JSON, "{}"), 404, "unimplemented", "SayHello"),
     ] {
-        let (found, error) = unary(request).await;
-        assert_eq!((found, error["code"].as_str().unwrap()), (status, code), "{error}");
+        let (actual, error) = unary(request).await;
+        assert_eq!((actual, error["code"].as_str().unwrap()), (status, code), "{error}");
         assert!(error["message"].as_str().unwrap().contains(text), "{error}");
     }
     assert_eq!(web.post(true, "SayHello", "text/plain", "{}").send().await.unwrap().status(), 415);

@@ -2,8 +2,8 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `mod` | finds the examples, and runs those that need only a shell beside a local cluster |
-//! | `sessions` | runs the others at terminals of simulated hosts, where they are answered and interrupted |
+//! | `mod` | finds the examples, and runs the examples that need only a shell beside a local cluster |
+//! | `sessions` | runs the others at terminals of simulated hosts, where they get input and are interrupted |
 //! | `process` | support: a process with services to register |
 
 mod process;
@@ -34,7 +34,7 @@ const FINDS: &[&str] = &[
 ];
 
 /// Collects the examples of the verb `path` and of all below it, in the order of the help.
-fn examples(dir: &Path, path: &[String], found: &mut Vec<String>) {
+fn examples(dir: &Path, path: &[String], collected: &mut Vec<String>) {
     let output = p2pctl(dir).args(path).arg("--help").output().expect("ran");
     let help = text(&output.stdout).replace("\\\n      ", "");
     assert!(output.status.success(), "{path:?}: {}", text(&output.stderr));
@@ -44,13 +44,13 @@ fn examples(dir: &Path, path: &[String], found: &mut Vec<String>) {
     };
     // An example starts its line; two spaces separate it from its explanation.
     let lines = section("Examples:").into_iter().filter(|line| line.contains("p2pctl"));
-    found.extend(lines.map(|line| line.trim().split("  ").next().unwrap_or_default().to_owned()));
+    collected.extend(lines.map(|line| line.trim().split("  ").next().unwrap_or_default().to_owned()));
     for line in section("Commands:") {
         // Long descriptions continue on lines with deeper indentation.
         let Some(verb) = line.strip_prefix("  ").filter(|line| !line.starts_with(' ')) else { continue };
         let verb = verb.split_whitespace().next().expect("a verb").to_owned();
         if verb != "help" {
-            examples(dir, &[path, &[verb]].concat(), found);
+            examples(dir, &[path, &[verb]].concat(), collected);
         }
     }
 }
@@ -102,8 +102,8 @@ fn works(dev: &Dev, dir: &Path, arguments: &[&str]) -> String {
 fn script(example: &str) -> String {
     let Some((command, reader)) = example.split_once(" | ") else { return example.to_owned() };
     let program = reader.split(' ').next().unwrap_or_default();
-    let found = Command::new("sh").args(["-c", &format!("command -v {program}")]).output();
-    if !found.expect("a shell").status.success() {
+    let lookup = Command::new("sh").args(["-c", &format!("command -v {program}")]).output();
+    if !lookup.expect("a shell").status.success() {
         p2p_testkit::skip(&format!("{program} is missing, so the example runs without it: {example}"));
         return command.to_owned();
     }
@@ -122,9 +122,9 @@ fn every_example_runs_as_it_is_printed() {
 
     let path = format!("{}:{}", dir.path().join("bin").display(), std::env::var("PATH").unwrap_or_default());
     // These run in their sessions.
-    let mut seen: BTreeSet<&str> =
+    let mut covered: BTreeSet<&str> =
         sessions::ALL.into_iter().flatten().copied().filter_map(Step::example).collect();
-    for example in &seen {
+    for example in &covered {
         assert!(all.iter().any(|printed| printed == example), "no longer printed: {example}");
     }
     // It accepts connections, which is enough for its health check.
@@ -139,7 +139,7 @@ fn every_example_runs_as_it_is_printed() {
     let at_worker = ["--endpoint", worker.as_str()];
     let mut wrong = Vec::new();
     for example in &all {
-        if !seen.insert(example) {
+        if !covered.insert(example) {
             continue;
         }
         // The previous example may have removed it.
@@ -179,7 +179,7 @@ fn every_example_runs_as_it_is_printed() {
             );
         }
     }
-    assert!(wrong.is_empty(), "{} of {} examples fail:\n{}", wrong.len(), seen.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} of {} examples fail:\n{}", wrong.len(), covered.len(), wrong.join("\n"));
 }
 
 #[test]

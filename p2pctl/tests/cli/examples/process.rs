@@ -1,4 +1,4 @@
-//! A process that provides services over gRPC and describes them by reflection, like those that users register.
+//! A process that provides services over gRPC and describes them by reflection, like the processes that users register.
 
 use crate::support::upstream::describe;
 use http::{Request, Response};

@@ -1,4 +1,4 @@
-//! Sessions of a user at a terminal, with the examples that ask something or run until Ctrl-C, set up hosts, or name addresses
+//! Sessions of a user at a terminal, with the examples that prompt or run until Ctrl-C, set up hosts, or name addresses
 //! and paths of a host. `scripts/lib/hosts.sh` simulates the hosts.
 
 use super::script;
@@ -34,7 +34,7 @@ pub(crate) enum Step {
     Example(&'static str, Keys),
     /// An example for the host worker-1.
     OnWorker(&'static str, Keys),
-    /// A command that shows this text when it is ready, and runs until Ctrl-C at the end of the session. An example if it
+    /// A command that prints this text when it is ready, and runs until Ctrl-C at the end of the session. An example if it
     /// is one of p2pctl.
     Running(&'static str, &'static str),
 }
@@ -228,15 +228,15 @@ fn the_readme_sets_up_hosts_with_ipv4_with_ipv6_only_and_without_systemd() {
         if output.status.code() == Some(IMPOSSIBLE) {
             return skip(&format!("hosts cannot be simulated here: {}", text(&output.stderr)));
         }
-        let shown = text(&output.stdout);
-        assert!(output.status.success(), "{kind}: {shown}{}", text(&output.stderr));
+        let printed = text(&output.stdout);
+        assert!(output.status.success(), "{kind}: {printed}{}", text(&output.stderr));
         for line in [
             address,
             "710 /etc/p2p/certs\n",
             "644 /etc/p2p/certs/ca_cert.pem",
             "600 /etc/p2p/certs/ca_key.pem",
         ] {
-            assert!(shown.contains(line), "{kind}: {line} in {shown}");
+            assert!(printed.contains(line), "{kind}: {line} in {printed}");
         }
     }
 }
@@ -251,16 +251,16 @@ pub(crate) fn play(session: &[Step]) {
             Before(line) => (script(line), [].as_slice()),
             Example(line, keys) => (script(line), keys),
             OnWorker(line, keys) => (format!("ssh host '{line}'"), keys),
-            Running(line, shown) => {
+            Running(line, output) => {
                 let mut screen = open(&script(line));
-                screen.wait_for(shown);
+                screen.wait_for(output);
                 running.push(screen);
                 continue;
             }
         };
         let mut screen = open(&line);
-        for (shown, typed) in keys {
-            screen.wait_for(shown);
+        for (output, typed) in keys {
+            screen.wait_for(output);
             screen.press(typed);
         }
         screen.ends(0);

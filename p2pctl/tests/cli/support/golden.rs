@@ -4,18 +4,18 @@ use super::{p2pctl, text};
 use std::path::Path;
 
 /// Runs `commands` in `dir` and returns the transcript: each command with its stdout, stderr and exit code. The directory
-/// is shown as DIR.
+/// is printed as DIR.
 pub fn session(dir: &Path, commands: &[&str]) -> String {
-    let mut shown = String::new();
+    let mut transcript = String::new();
     for line in commands {
         let output = p2pctl(dir).args(words(line)).output().expect("p2pctl runs");
-        shown.push_str(&format!("$ p2pctl {line}\n{}", text(&output.stdout)));
+        transcript.push_str(&format!("$ p2pctl {line}\n{}", text(&output.stdout)));
         for line in text(&output.stderr).lines() {
-            shown.push_str(&format!("[stderr] {line}\n"));
+            transcript.push_str(&format!("[stderr] {line}\n"));
         }
-        shown.push_str(&format!("[exit {}]\n\n", output.status.code().expect("not killed")));
+        transcript.push_str(&format!("[exit {}]\n\n", output.status.code().expect("not killed")));
     }
-    shown.replace(&dir.display().to_string(), "DIR")
+    transcript.replace(&dir.display().to_string(), "DIR")
 }
 
 /// Splits a line into words like a shell does; only single quotes are supported.

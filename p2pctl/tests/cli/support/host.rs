@@ -60,9 +60,9 @@ impl Host {
     /// Runs a line that must exit with `code`, and returns its stderr.
     pub fn fails(&self, line: &str, code: i32) -> String {
         let output = self.run(line);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{line}: {said}");
-        said
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{line}: {stderr}");
+        stderr
     }
 
     /// Makes the host the coordinator `c-1` of the cluster `shop`, and starts it.
@@ -76,7 +76,7 @@ impl Host {
         host
     }
 
-    /// Starts the host's node, with paths below the host's directory instead of `/`, and waits until it answers.
+    /// Starts the host's node, with paths below the host's directory instead of `/`, and waits until it responds.
     pub fn start(&mut self, name: &str) {
         let certificate = |kind: &str| self.file(&format!("etc/p2p/certs/{name}_{kind}.pem"));
         let child = p2pctl(self.path())
@@ -143,7 +143,7 @@ impl Host {
 
     /// All files of the host, with their content.
     pub fn contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        let (mut found, mut folders) = (Vec::new(), vec![self.path().join("host")]);
+        let (mut files, mut folders) = (Vec::new(), vec![self.path().join("host")]);
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).expect("readable").map(|entry| entry.expect("readable").path())
             {
@@ -151,11 +151,11 @@ impl Host {
                 if entry.is_dir() {
                     folders.push(entry.clone());
                 }
-                found.push((entry, bytes));
+                files.push((entry, bytes));
             }
         }
-        found.sort();
-        found
+        files.sort();
+        files
     }
 
     /// Replaces parts of `text` that differ between runs.

@@ -55,7 +55,7 @@ impl Node {
         self.directory.path()
     }
 
-    /// Starts it with this environment, and waits until it answers.
+    /// Starts the node with this environment, and waits until it responds.
     pub fn start(&mut self, environment: &[(&str, &str)]) {
         let child = p2pctl(self.path())
             .args(["dev-node", "--config", "node.yaml"])

@@ -27,9 +27,9 @@ pub struct Screen {
     line: File,
     before: Termios,
     child: Child,
-    shown: Receiver<Vec<u8>>,
+    chunks: Receiver<Vec<u8>>,
     /// The output since this was last cleared.
-    pub seen: String,
+    pub output: String,
 }
 
 fn size(columns: u16, rows: u16) -> Winsize {
@@ -54,25 +54,26 @@ impl Screen {
         }
         let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("started");
         let keyboard = File::from(keyboard);
-        let (mut screen, (sender, shown)) = (keyboard.try_clone().expect("a file"), channel());
+        let (mut screen, (sender, chunks)) = (keyboard.try_clone().expect("a file"), channel());
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(length) = screen.read(&mut bytes)
                 && sender.send(bytes[..length].to_vec()).is_ok()
             {}
         });
-        Self { keyboard, line, before, child, shown, seen: String::new() }
+        Self { keyboard, line, before, child, chunks, output: String::new() }
     }
 
     pub fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
     }
 
-    /// Reads until `word` appears in the output.
-    pub fn wait_for(&mut self, word: &str) {
-        while !self.seen.contains(word) {
-            let more = self.shown.recv_timeout(TIMEOUT);
-            self.seen.push_str(&text(&more.unwrap_or_else(|_| panic!("{word:?} in {:?}", self.seen))));
+    /// Reads until `expected` appears in the output.
+    pub fn wait_for(&mut self, expected: &str) {
+        while !self.output.contains(expected) {
+            let more = self.chunks.recv_timeout(TIMEOUT);
+            self.output
+                .push_str(&text(&more.unwrap_or_else(|_| panic!("{expected:?} in {:?}", self.output))));
         }
     }
 
@@ -86,7 +87,7 @@ impl Screen {
         kill_process(self.pid(), Signal::WINCH).expect("a process of ours");
     }
 
-    /// Asserts that the command exits with `code` and restores the terminal's modes. Returns `seen` with the rest of the
+    /// Asserts that the command exits with `code` and restores the terminal's modes. Returns `self.output` with the rest of the
     /// output.
     pub fn ends(mut self, code: i32) -> String {
         let deadline = Instant::now() + TIMEOUT;
@@ -96,18 +97,18 @@ impl Screen {
             }
             if Instant::now() > deadline {
                 self.child.kill().expect("a process of ours");
-                panic!("it does not end: {:?}", self.seen);
+                panic!("it does not end: {:?}", self.output);
             }
             std::thread::sleep(Duration::from_millis(10));
         };
         let after = tcgetattr(&self.line).expect("a terminal");
         self.line.write_all(END.as_bytes()).expect("a terminal");
         self.wait_for(END);
-        assert_eq!(status.code(), Some(code), "{:?}", self.seen);
+        assert_eq!(status.code(), Some(code), "{:?}", self.output);
         assert_eq!(
             (after.local_modes, after.input_modes, after.output_modes),
             (self.before.local_modes, self.before.input_modes, self.before.output_modes)
         );
-        self.seen
+        self.output
     }
 }

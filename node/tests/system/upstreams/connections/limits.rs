@@ -4,7 +4,7 @@ use crate::{
     support::{Certificates, Client, TestNode, greeter::HelloRequest},
     upstreams::{
         calls::{HELLO, two_open_nodes},
-        hostile::{grpc, http2_that_hears, node, raw, streams, unasked},
+        hostile::{grpc, http2_with_headers, node, raw, static_registration, streams},
         policy::hello,
         registrations::register,
     },
@@ -20,10 +20,12 @@ use tower::ServiceExt as _;
 
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
-/// Two nodes, and a client of the one that does not have `process`.
+/// Two nodes, and a client of the node that does not have `process`.
 async fn behind_a_peer(certificates: &Certificates, process: SocketAddr) -> ([TestNode; 2], Client) {
     let (provider, entry) = two_open_nodes(certificates, "[]").await;
-    register(&certificates.client(&provider, "admin").await, unasked(process)).await.expect("valid");
+    register(&certificates.client(&provider, "admin").await, static_registration(process))
+        .await
+        .expect("valid");
     let client = certificates.client(&entry, "admin").await;
     client.awaits_provider(HELLO, "c1").await;
     ([provider, entry], client)
@@ -64,7 +66,7 @@ async fn a_request_above_the_header_limit_of_a_service_is_not_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_metadata_above_the_limit_of_a_client_or_node_fails_only_its_call() {
-    let process = http2_that_hears(|request| {
+    let process = http2_with_headers(|request| {
         let large = |name| {
             let size = request.get(name).map_or(0, |size| size.to_str().unwrap().parse().unwrap());
             HeaderValue::try_from("x".repeat(size)).unwrap()
@@ -77,14 +79,14 @@ async fn response_metadata_above_the_limit_of_a_client_or_node_fails_only_its_ca
     });
     let certificates = Certificates::new(&["c1:coordinator", "w1:worker"]);
     let (_nodes, client) = behind_a_peer(&certificates, process.await).await;
-    for place in ["x-headers", "x-trailers"] {
+    for section in ["x-headers", "x-trailers"] {
         for (size, message) in [("20000", "the client accepts 16384 bytes"), ("600000", "65536 are allowed")]
         {
-            let status = hello(&client.channel, &[(place, size)]).await.unwrap_err();
-            assert_eq!(status.code(), Code::ResourceExhausted, "{place}: {status}");
-            assert!(status.message().contains(message), "{place}: {status}");
+            let status = hello(&client.channel, &[(section, size)]).await.unwrap_err();
+            assert_eq!(status.code(), Code::ResourceExhausted, "{section}: {status}");
+            assert!(status.message().contains(message), "{section}: {status}");
         }
-        hello(&client.channel, &[(place, "15000")]).await.unwrap();
+        hello(&client.channel, &[(section, "15000")]).await.unwrap();
     }
 }
 
@@ -92,7 +94,7 @@ async fn response_metadata_above_the_limit_of_a_client_or_node_fails_only_its_ca
 async fn streams_that_a_service_ends_early_do_not_use_up_a_connection() {
     let certificates = Certificates::new(&["c1:coordinator"]);
     let (_node, client) = node(&certificates).await;
-    register(&client, unasked(limited_process(100).await)).await.unwrap();
+    register(&client, static_registration(limited_process(100).await)).await.unwrap();
     for _ in 0..250 {
         let status = client.greeter().chat(tokio_stream::pending::<HelloRequest>()).await.unwrap_err();
         assert_eq!(status.code(), Code::NotFound, "{status}");

@@ -31,16 +31,16 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// A bidirectional stream that stays open until this is dropped.
 struct Chat {
-    _asking: mpsc::Sender<HelloRequest>,
+    _sender: mpsc::Sender<HelloRequest>,
     _responses: Streaming<HelloReply>,
 }
 
 async fn chat(client: &Client) -> Result<Chat, Status> {
-    let (asking, questions) = mpsc::channel(1);
+    let (sender, questions) = mpsc::channel(1);
     let mut greeter = client.greeter();
-    let begun = tokio::time::timeout(TIMEOUT, greeter.chat(ReceiverStream::new(questions))).await;
-    let responses = begun.expect("an answer in time")?.into_inner();
-    Ok(Chat { _asking: asking, _responses: responses })
+    let started = tokio::time::timeout(TIMEOUT, greeter.chat(ReceiverStream::new(questions))).await;
+    let responses = started.expect("an answer in time")?.into_inner();
+    Ok(Chat { _sender: sender, _responses: responses })
 }
 
 /// Waits until another health check of the process has passed: each one renews the lease of its service.
@@ -87,7 +87,7 @@ async fn calls_that_last_keep_neither_others_nor_health_checks_from_a_process() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_is_not_asked_for_its_methods_again_because_it_gets_more_connections() {
+async fn more_connections_to_a_process_do_not_repeat_reflection() {
     let kind = Kind { health: true, streams: Some(4), ..Kind::default() };
     let process = Process::start("process", kind).await;
     let certificates = Certificates::new(&["c1:coordinator"]);
@@ -109,7 +109,7 @@ async fn a_process_is_not_asked_for_its_methods_again_because_it_gets_more_conne
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_stalls_for_some_seconds_answers_all_calls_later() {
+async fn a_process_that_stalls_for_some_seconds_responds_to_all_calls_later() {
     /// Long enough for a health check and then a dial to time out (2 s each), but not for a second health check.
     const STALL: Duration = Duration::from_secs(6);
     let process = Process::start("process", Kind { health: true, ..Kind::default() }).await;
@@ -150,7 +150,7 @@ pub(crate) async fn way_to(process: SocketAddr, cut: Arc<watch::Sender<()>>) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_dies_without_a_word_is_replaced_once_a_health_check_has_noticed() {
+async fn a_connection_that_dies_silently_is_replaced_once_a_health_check_has_noticed() {
     let process = Process::start("process", Kind { health: true, ..Kind::default() }).await;
     let cut = Arc::new(watch::Sender::new(()));
     let address = way_to(process.address, cut.clone()).await;
@@ -161,8 +161,9 @@ async fn a_connection_that_dies_without_a_word_is_replaced_once_a_health_check_h
     assert_eq!(client.hello("x").await.expect("greeted").node, "process");
 
     cut.send_replace(());
-    let unanswered = format!("p2p_upstream_check_failures_total{{service=\"{GREETER}\",reason=\"timeout\"}}");
-    client.awaits_sample(&unanswered, 1.0).await;
+    let check_timeouts =
+        format!("p2p_upstream_check_failures_total{{service=\"{GREETER}\",reason=\"timeout\"}}");
+    client.awaits_sample(&check_timeouts, 1.0).await;
     assert_eq!(client.hello("x").await.expect("over another one").node, "process");
     awaits(&client, ServiceState::Serving).await;
 }
@@ -204,6 +205,7 @@ async fn a_process_that_accepts_no_second_connection_serves_all_over_the_first()
         ended.expect("answered");
     }
     awaits(&client, ServiceState::Serving).await;
-    let unanswered = format!("p2p_upstream_check_failures_total{{service=\"{GREETER}\",reason=\"timeout\"}}");
-    assert_eq!(sample(&client.metrics().await, &unanswered), Some(0.0));
+    let check_timeouts =
+        format!("p2p_upstream_check_failures_total{{service=\"{GREETER}\",reason=\"timeout\"}}");
+    assert_eq!(sample(&client.metrics().await, &check_timeouts), Some(0.0));
 }

@@ -1,4 +1,4 @@
-//! Generic calls tell a token or a workload what a native call tells it, and wait as a native call does.
+//! Generic calls give a token or a workload the same response as a native call, and wait as a native call does.
 
 use super::{listen, plain};
 use crate::{

@@ -78,21 +78,21 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
     let admin = certificates.client(&c1, "admin").await;
     admin.awaits_provider(HELLO, "w1").await;
     let [of_users, of_shop] = listen(&mut c1, ["", ", workload: shop"]).await;
-    let seen = async |address, metadata: &[(&'static str, &str)]| {
+    let caller_at = async |address, metadata: &[(&'static str, &str)]| {
         hello(&plain(address), metadata).await.map(|reply| reply.caller).map_err(|status| status.code())
     };
     for address in [of_users, of_shop] {
-        assert_eq!(seen(address, &[]).await, Err(Code::PermissionDenied));
+        assert_eq!(caller_at(address, &[]).await, Err(Code::PermissionDenied));
     }
     c1.logs(" --workload shop --nodes c1\"").await;
     let config = SystemServiceClient::new(plain(of_users)).get_config(GetConfigRequest {}).await;
     assert_eq!(config.unwrap_err().code(), Code::Unauthenticated, "although it is the node's own user");
     let token = format!("Bearer {}", admin.issue("ci", &["demo.*"]).await.unwrap());
-    assert_eq!(seen(of_shop, &[("authorization", &token)]).await.unwrap(), "ci");
+    assert_eq!(caller_at(of_shop, &[("authorization", &token)]).await.unwrap(), "ci");
 
     let rule = "access: [{methods: ['demo.v1.Greeter/*'], allow: ['workload:shop']}]";
     apply(&admin, &format!("workloads: {{shop: {{nodes: [c1]}}}}\n{rule}")).await;
-    assert_eq!(seen(of_shop, &[]).await.unwrap(), "spiffe://test/workload/shop");
+    assert_eq!(caller_at(of_shop, &[]).await.unwrap(), "spiffe://test/workload/shop");
 
     let user = nix::unistd::geteuid();
     apply(
@@ -104,10 +104,10 @@ async fn a_caller_is_the_workload_of_its_user_and_never_an_operator_or_a_web_pag
         [(of_users, "spiffe://test/workload/app"), (of_shop, "spiffe://test/workload/shop")]
     {
         let forged = [("p2p-hop", "1"), ("p2p-principal", "spiffe://test/admin/admin")];
-        assert_eq!(seen(address, &forged).await.unwrap(), name);
+        assert_eq!(caller_at(address, &forged).await.unwrap(), name);
         assert_eq!(post(&admin, address, HELLO, &[], &json!({"name": "x"})).await["caller"], name);
         let own_origin = format!("http://{address}");
-        assert_eq!(seen(address, &[("origin", &own_origin)]).await, Err(Code::Unauthenticated));
+        assert_eq!(caller_at(address, &[("origin", &own_origin)]).await, Err(Code::Unauthenticated));
         for page in [
             ("origin", own_origin.as_str()),
             ("sec-fetch-site", "same-origin"),

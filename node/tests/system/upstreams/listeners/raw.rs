@@ -1,4 +1,4 @@
-//! Which server a raw listener's connections reach, and what is reported if they reach none.
+//! Which server a raw listener's connections reach, and what is reported if they reach no server.
 
 use crate::{
     support::{Binary, Certificates, TestNode, eventually},
@@ -53,8 +53,8 @@ async fn a_hash_on_the_entry_node_keeps_its_connections_together() {
     listen(&mut c1, listener, "service: db.orders, workload: app").await;
     apply(&admin, POLICY).await;
     eventually("both take turns", async || {
-        let seen = tags(listener).await;
-        if seen == [Some(1), Some(2)] { Ok(()) } else { Err(format!("{seen:?}")) }
+        let reached = tags(listener).await;
+        if reached == [Some(1), Some(2)] { Ok(()) } else { Err(format!("{reached:?}")) }
     })
     .await;
     apply(&admin, &format!("{POLICY}routes: [{{methods: [db.*], hash_on: p2p-entry-node}}]")).await;
