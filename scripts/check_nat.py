@@ -25,7 +25,7 @@ def measure_throughput(site: Site, echo: Path) -> str:
     rates: dict[str, list[float]] = {"shop": [], "b": []}
     for host in site.shop, site.b:
         host.start("echo", f"{echo} 127.0.0.1:50052", "root")
-    wait_for(lambda: "not_serving" not in site.a.run("p2pctl services list"), "the echo servers", pause=0.5)
+    wait_for(lambda: "not_serving" not in site.a.run("p2pctl services list"), "the echo servers", interval=0.5)
     body, calls = bytes(256 << 10), 1000
     for _ in range(5):
         for provider, measured in rates.items():

@@ -191,16 +191,20 @@ def stop_during_a_deploy(worker: Process) -> Process:
 
 def forget_a_host() -> None:
     spot = start("spot", "--join", p2pctl("cluster join-token create --node spot", "c1"))
-    wait_for(lambda: all(http(it, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for it in PORTS), "it joins")
+    wait_for(
+        lambda: all(http(node, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for node in PORTS), "it joins"
+    )
     spot.stop(signal.SIGKILL)
-    wait_for(lambda: all('"state":"down"' in http(it, "/cluster/nodes") for it in PORTS), "it is down")
+    wait_for(lambda: all('"state":"down"' in http(node, "/cluster/nodes") for node in PORTS), "it is down")
     p2pctl("cluster forget spot", "c1")
 
 
 def stop_a_host() -> None:
     token = p2pctl("cluster join-token create --node resting", "c1")
     resting = start("resting", "--join", token, "--set", "ephemeral=false")
-    wait_for(lambda: all(http(it, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for it in PORTS), "it joins")
+    wait_for(
+        lambda: all(http(node, "/cluster/nodes").count('"state":"alive"') > len(PORTS) for node in PORTS), "it joins"
+    )
     resting.stop()
 
 
@@ -208,7 +212,7 @@ def write_nodes() -> None:
     p2pctl("certs generate --out c1 --cluster-id shop --node c1:coordinator")
     nodes = {"c1": start("c1")}
     services_of_w1 = "shop.*", "staging.*", "db.*", "shop-api", "shop-files", "shop-web"
-    grants = " ".join(f"--allow-service {it}" for it in services_of_w1)
+    grants = " ".join(f"--allow-service {service}" for service in services_of_w1)
     # The pattern makes w1 ephemeral.
     for name, options in ("c2", "--node c2 --role coordinator"), ("w1", f"--node w* {grants}"):
         nodes[name] = start(name, "--join", p2pctl(f"cluster join-token create {options}", "c1"))
@@ -261,7 +265,7 @@ def write_nodes() -> None:
         {
             "name": service["name"],
             "protocol": service["protocol"],
-            "upstreams": [{key: it[key] for key in stored} for it in service["upstreams"]],
+            "upstreams": [{key: upstream[key] for key in stored} for upstream in service["upstreams"]],
         }
         for service in services["result"]["services"]
     ]

@@ -77,11 +77,11 @@ def watched(channel: Any, _servers: list[Server]) -> str:
 
 
 def streams(channel: Any, servers: list[Server]) -> str:
-    opened, places = [], Counter[bytes]()
+    opened, streams_per_server = [], Counter[bytes]()
     for _ in range(150):
         opened.append(channel.unary_stream("/bench.Work/Watch")(b""))
-        places[next(opened[-1])] += 1
-    return ", ".join(str(places[server.name]) for server in servers)
+        streams_per_server[next(opened[-1])] += 1
+    return ", ".join(str(streams_per_server[server.name]) for server in servers)
 
 
 def instances(channel: Any, servers: list[Server]) -> str:

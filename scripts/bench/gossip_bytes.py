@@ -46,10 +46,10 @@ def start(cluster: Cluster, names: list[str], nodes: list[Node]) -> None:
         ]
         nodes.append(cluster.start(name, settings={"zone": f"zone-{index % 2}", "services": services}))
     wait_for(
-        lambda: all(it.ready() and it.metric("p2p_members", '{state="alive"}') == len(names) for it in nodes),
+        lambda: all(node.ready() and node.metric("p2p_members", '{state="alive"}') == len(names) for node in nodes),
         "all see all",
         120,
-        pause=0.5,
+        interval=0.5,
     )
     for node in nodes:
         node.forget_connection()
@@ -66,7 +66,7 @@ def totals(nodes: list[Node]) -> list[float]:
     """The bytes that the nodes have sent, without compression and with it. Both are from the same scrape."""
     scraped = [samples for samples, _ in scrape(nodes)]
     return [
-        sum(it[f'p2p_gossip_{name}_total{{direction="sent"}}'] for it in scraped)
+        sum(metrics[f'p2p_gossip_{name}_total{{direction="sent"}}'] for metrics in scraped)
         for name in ("uncompressed_bytes", "bytes")
     ]
 

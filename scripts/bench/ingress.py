@@ -31,11 +31,11 @@ def start(cluster: Cluster, counted: bool) -> Pair:
 
 def load(cluster: Cluster, pair: Pair, protocol: str = "gRPC") -> Any:
     """Connect takes the envelope for a part of the message, which the service returns unread."""
-    made = h2load.Load(cluster.directory, pair.address, *instructions.AT, method=f"/{SERVICE}/Get")
-    made.command = [word.replace(MEDIA["gRPC"], MEDIA[protocol]) for word in made.command]
-    if made.send(1, (1, 1), patience=instructions.PATIENCE)[1] < h2load.NAME_BYTES:
+    generator = h2load.Load(cluster.directory, pair.address, *instructions.AT, method=f"/{SERVICE}/Get")
+    generator.command = [argument.replace(MEDIA["gRPC"], MEDIA[protocol]) for argument in generator.command]
+    if generator.send(1, (1, 1), timeout=instructions.TIMEOUT)[1] < h2load.NAME_BYTES:
         raise Trouble(f"the call by {protocol} has failed")
-    return made
+    return generator
 
 
 def policy(cluster: Cluster, rules: int, mark: int = 0) -> str:
@@ -62,10 +62,10 @@ def protocols(folder: str) -> None:
         micros: dict[str, list[float]] = {protocol: [] for protocol in MEDIA}
         for _ in range(7):
             for protocol, measured in micros.items():
-                sender, before = load(cluster, pair, protocol), sum(it.cpu_seconds() for it in pair.processes)
+                sender, before = load(cluster, pair, protocol), sum(process.cpu_seconds() for process in pair.processes)
                 if sender.send(CALLS, (8, 32))[1] < CALLS * h2load.NAME_BYTES:
                     raise Trouble(f"calls by {protocol} have failed")
-                measured.append((sum(it.cpu_seconds() for it in pair.processes) - before) * 1e6 / CALLS)
+                measured.append((sum(process.cpu_seconds() for process in pair.processes) - before) * 1e6 / CALLS)
     for protocol, measured in micros.items():
         ratio = statistics.median(own / native for own, native in zip(measured, micros["gRPC"], strict=True))
         print(f"{protocol}: {statistics.median(measured):.0f} us of CPU time per call, {ratio:.2f} times gRPC")
@@ -79,7 +79,7 @@ def rules(folder: str) -> None:
                 # Under valgrind, it may not spread within the 3 s that p2pctl waits.
                 with contextlib.suppress(Trouble):
                     cluster.p2pctl("policy", "apply", policy(cluster, count))
-                wait_for(partial(both_enforce, cluster), "the policy", instructions.PATIENCE, 1)
+                wait_for(partial(both_enforce, cluster), "the policy", instructions.TIMEOUT, 1)
             print(
                 f"{count} rules: {instructions.counted(load(cluster, pair), pair.processes):,.0f} instructions per call"
             )
@@ -89,7 +89,9 @@ def spread(folder: str) -> None:
     names = [f"n{number}" for number in range(16)]
     with Cluster(folder, names, {"rate_limit_enabled": False}) as cluster:
         nodes = [cluster.start(name).await_ready() for name in names]
-        wait_for(lambda: all(list(it.states().values()) == ["alive"] * 16 for it in nodes), "a cluster", pause=0.5)
+        wait_for(
+            lambda: all(list(node.states().values()) == ["alive"] * 16 for node in nodes), "a cluster", interval=0.5
+        )
         seconds = []
         for version in range(1, 8):
             path, began = policy(cluster, 1000, version), time.monotonic()

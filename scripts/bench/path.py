@@ -28,9 +28,9 @@ PACKAGE = "package, anonymous"
 TOKEN = "package, token and policy"
 AT_LISTENER = " at a listener"
 WORKLOAD = f"package, workload and policy{AT_LISTENER}"
-RIVALS = ["haproxy", "Envoy"]
-# The first rows of the tables: each of ours, followed by the rivals to compare it with. The variants of ours come last.
-FIRST_ROWS = [WORKLOAD, *(rival + AT_LISTENER for rival in RIVALS), TOKEN, *RIVALS, "nginx"]
+COMPETITORS = ["haproxy", "Envoy"]
+# The first rows of the tables: each of ours, followed by the competitors to compare it with. Our variants come last.
+FIRST_ROWS = [WORKLOAD, *(competitor + AT_LISTENER for competitor in COMPETITORS), TOKEN, *COMPETITORS, "nginx"]
 # Bytes of a message, connections, and calls in flight on each.
 LOADS = {
     "small": (100, 8, 32),
@@ -54,7 +54,7 @@ OTHERS = [
 ]
 
 
-def options(words: list[str]) -> argparse.Namespace:
+def options(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=5)
@@ -62,11 +62,11 @@ def options(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--warmup", type=float, default=0.15)
     parser.add_argument("--no-instructions", action="store_true")
     parser.add_argument("--envoy")
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
-    versions = [proxy_pairs.version(rival) for rival in ("haproxy", "nginx")]
+    versions = [proxy_pairs.version(competitor) for competitor in ("haproxy", "nginx")]
     yield {"kind": "versions", "versions": versions + ([envoy.version(arguments.envoy)] if arguments.envoy else [])}
     for run in range(arguments.runs):
         for result in measure_run(arguments, folder, is_last=run + 1 == arguments.runs):
@@ -80,8 +80,8 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
     with ExitStack() as stack:
 
         def cluster() -> Cluster:
-            made: Cluster = stack.enter_context(Cluster(folder, ["entry", "provider"]))
-            return made
+            created: Cluster = stack.enter_context(Cluster(folder, ["entry", "provider"]))
+            return created
 
         home, port = cluster(), free_ports(1)[0]
         service = home.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"], others).await_port(port)
@@ -95,10 +95,10 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
         packaged = partial(proxy_pairs.nodes, service=port, binary=program(os.path.dirname(folder), "pgo", "p2p-node"))
         guarded = cluster()
         with_token = proxy_pairs.with_token(guarded, packaged(guarded, cores=tested))
-        haproxy = proxy_pairs.rival("haproxy", home, port, tested)
+        haproxy = proxy_pairs.competitor("haproxy", home, port, tested)
         envoys = envoy.pair(arguments.envoy, home, port, "grpc", tested) if arguments.envoy else None
-        nginx = proxy_pairs.rival("nginx", home, port, tested)
-        # At the TLS port, the rivals get the same requests as the nodes. They pass the token on without checking it.
+        nginx = proxy_pairs.competitor("nginx", home, port, tested)
+        # At the TLS port, the competitors get the same requests as the nodes. They pass the token on unchecked.
         same_requests = partial(replace, headers=with_token.headers)
         pairs = {
             f"haproxy{AT_LISTENER}": haproxy.at_listener(),
@@ -118,18 +118,18 @@ def measure_run(arguments: argparse.Namespace, folder: str, is_last: bool) -> It
                 for system, pair in reversed(pairs.items()) if number % 2 else pairs.items():
                     # h2load takes the rate of each connection.
                     rate = [f"--rps={peak[system] / 2 / LOADS[name][1]:.0f}"] if name == "half" else []
-                    found = load(pair, name, *rate).measure(
+                    figures = load(pair, name, *rate).measure(
                         arguments.warmup, arguments.seconds, dict(enumerate(pair.processes))
                     )
-                    peak.setdefault(system, found["calls_per_second"])
-                    cpu = found.pop("cpu_seconds_per_100k")
-                    yield found | {"kind": "calls", "system": system, "load": name, "cpu_us": (cpu[0] + cpu[1]) * 10}
+                    peak.setdefault(system, figures["calls_per_second"])
+                    cpu = figures.pop("cpu_seconds_per_100k")
+                    yield figures | {"kind": "calls", "system": system, "load": name, "cpu_us": (cpu[0] + cpu[1]) * 10}
         if not is_last:
             return
         # New processes, because the others keep memory from their load.
         fresh = {
             PACKAGE: packaged(cluster(), cores=tested),
-            "haproxy": proxy_pairs.rival("haproxy", home, port, tested),
+            "haproxy": proxy_pairs.competitor("haproxy", home, port, tested),
         }
         if arguments.envoy:
             fresh["Envoy"] = envoy.pair(arguments.envoy, home, port, "grpc", tested)
@@ -152,7 +152,7 @@ def memory(pair: Pair, service: Process, directory: str) -> Result:
     streams = ["-n", WATCHES, "-c", WATCH_CONNECTIONS, "-m", WATCHES // WATCH_CONNECTIONS, "--rps", 100]
     with subprocess.Popen([*load.command, *map(str, streams), load.url], stdout=subprocess.DEVNULL) as client:
         try:
-            wait_for(lambda: opened() >= before + WATCHES, "all streams are open", pause=1)
+            wait_for(lambda: opened() >= before + WATCHES, "all streams are open", interval=1)
             return {"idle_mb": idle / 1e6, "watched_mb": pair.rss_bytes() / 1e6}
         finally:
             client.kill()
@@ -180,7 +180,7 @@ class Results:
         return f"{statistics.median(statistics.median(ratios) for ratios in runs.values()):.2f}" if runs else ""
 
     def median(self, system: str, load: str, key: str) -> float | None:
-        figures = [float(found[key]) for found in self.rounds.get((system, load), [])]
+        figures = [float(measured[key]) for measured in self.rounds.get((system, load), [])]
         return statistics.median(figures) if figures else None
 
     def figures(self, title: str, columns: list[Column]) -> Table:
@@ -195,20 +195,20 @@ class Results:
     def ratios(self) -> Table:
         table = Table("CPU time of the package", *(column[0] for column in CPU), "latency, 1 in flight")
         for caller, system, suffix in ("a workload", WORKLOAD, AT_LISTENER), ("a token", TOKEN, ""):
-            for rival in RIVALS:
-                cells = [self.ratio(system, rival + suffix, *column[1:]) for column in [*CPU, LATENCY]]
+            for competitor in COMPETITORS:
+                cells = [self.ratio(system, competitor + suffix, *column[1:]) for column in [*CPU, LATENCY]]
                 if any(cells):
-                    table.row(f"{caller} ÷ {rival}", *cells)
+                    table.row(f"{caller} ÷ {competitor}", *cells)
         return table
 
     def draw(self, directory: str) -> None:
         lines = {
-            f"÷ {rival}": [
+            f"÷ {competitor}": [
                 float(ratio)
                 for column in SMALL_CALLS
-                if (ratio := self.ratio(WORKLOAD, rival + AT_LISTENER, *column[1:]))
+                if (ratio := self.ratio(WORKLOAD, competitor + AT_LISTENER, *column[1:]))
             ]
-            for rival in RIVALS
+            for competitor in COMPETITORS
         }
         steps = [str(LOADS[load][1] * LOADS[load][2]) for _, load, _ in SMALL_CALLS]
         title = "CPU time per small gRPC call, as a multiple of a rival's (less is better)"

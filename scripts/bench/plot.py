@@ -18,8 +18,8 @@ BOTTOM = 290
 BAR = 48
 
 
-def text(x: float, y: float, words: str, anchor: str = "middle") -> str:
-    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}">{escape(words)}</text>'
+def text(x: float, y: float, label: str, anchor: str = "middle") -> str:
+    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}">{escape(label)}</text>'
 
 
 def box(x: float, y: float, width: float, height: float, colour: str) -> str:
@@ -41,10 +41,10 @@ def svg(title: str, axis: str, steps: list[str], series: dict[str, list[float]])
     parts.append(text(RIGHT + 8, y(1) + 5, "1 = equal", "start"))
     for number, (name, values) in enumerate(series.items()):
         colour = f"bar{number}"
-        place = number - len(series) / 2
-        parts += [box(320 + 120 * place, 39, 12, 12, colour), text(338 + 120 * place, 50, name, "start")]
+        offset = number - len(series) / 2
+        parts += [box(320 + 120 * offset, 39, 12, 12, colour), text(338 + 120 * offset, 50, name, "start")]
         for centre, value in zip(centres, values, strict=True):
-            left = centre + BAR * place
+            left = centre + BAR * offset
             parts.append(box(left + 2, y(value), BAR - 4, BOTTOM - y(value), colour))
             # Keeps the line at 1 from crossing the figure.
             parts.append(box(left + 4, y(value) - 19, BAR - 8, 18, "paper"))

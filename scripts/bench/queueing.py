@@ -88,7 +88,7 @@ def start_nodes(cluster: Cluster, servers: list[int]) -> list[int]:
 
     def knows_all(address: str) -> bool:
         items = json.loads(cluster.p2pctl("services", "list", "-ojson", at=address))["items"]
-        return [it["state"] for item in items for it in item["providers"]] == ["serving"] * len(servers)
+        return [provider["state"] for item in items for provider in item["providers"]] == ["serving"] * len(servers)
 
     for entry in entries:
         wait_for(partial(knows_all, entry.address), f"{entry.name} knows the instances")

@@ -106,11 +106,11 @@ def main() -> None:
             "The same with `share_connections`": lambda port, seconds: reconnect(sharing[port], seconds),
             "GET, one connection to nginx in front": lambda port, seconds: keep_alive(["-c1"], fronts[port], seconds),
         }
-        for what, load in loads.items():
+        for description, load in loads.items():
             # The first round warms up.
             durations = [arguments.seconds] * (1 + arguments.rounds)
             rounds = [[cpu_microseconds(*system, load, seconds) for system in systems] for seconds in durations]
-            tcp.print_row(what, *map(statistics.median, zip(*rounds[1:], strict=True)))
+            tcp.print_row(description, *map(statistics.median, zip(*rounds[1:], strict=True)))
 
 
 if __name__ == "__main__":

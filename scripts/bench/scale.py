@@ -49,16 +49,16 @@ def among(folder: str, binary: str | None, members: int) -> Iterator[tuple[Node,
         cluster.run("echo", [program(folder, "p2p-echo"), f"127.0.0.1:{port}"])
         service = {"name": SERVICE, "upstream": f"http://127.0.0.1:{port}", "health": "tcp", "reflection": False}
         settings = {"services": [service | {"labels": {"release": "blue"}}]}
-        alone = cluster.start("node", binary, joins=False, settings=settings).await_ready()
-        cluster.apply(SPLIT, alone.address)
-        alone.stop()
+        single_node = cluster.start("node", binary, joins=False, settings=settings).await_ready()
+        cluster.apply(SPLIT, single_node.address)
+        single_node.stop()
         command = [program(folder, "p2p-crowd"), "bench", cluster.certificate("ca"), cluster.key("ca")]
         crowd = cluster.run("crowd", [*command, f"--members={members}", f"--rate={CHANGES_PER_SECOND}"])
         cluster.seed = wait_for(
             lambda: Path(crowd.log).read_text().strip() if crowd.alive() else "", "the members", 120
         )
         node = cluster.start("node", binary, settings=settings).await_ready()
-        wait_for(partial(knows, node, members + 1), "the node knows all members", 120, pause=1)
+        wait_for(partial(knows, node, members + 1), "the node knows all members", 120, interval=1)
         node.forget_connection()
         # It chooses its neighbours, and returns the memory that joining has taken.
         time.sleep(10)
@@ -75,8 +75,8 @@ def calls(node: Node) -> tuple[float, float]:
     """The p99 and the node's CPU time per call, in microseconds."""
     rate = [f"--rps={CALLS_PER_SECOND // CONNECTIONS}"]
     load = h2load.Load(node.cluster.directory, node.address, CONNECTIONS, 32, method=f"/{SERVICE}/Get", more=rate)
-    found = load.measure(0.3, 3, {"node": node})
-    return found["p99_us"], found["cpu_seconds_per_100k"]["node"] * 10
+    figures = load.measure(0.3, 3, {"node": node})
+    return figures["p99_us"], figures["cpu_seconds_per_100k"]["node"] * 10
 
 
 def crowd(arguments: argparse.Namespace, folder: str) -> None:
@@ -105,20 +105,20 @@ def findings(arguments: argparse.Namespace, folder: str) -> None:
     for members in FEW, arguments.members:
         with among(folder, arguments.node, members) as (node, _):
             samples = []
-            # The first scrape has started the rounds. A tenth more covers those that run late.
+            # The first scrape has started the rounds. A tenth more covers the rounds that run late.
             end = time.monotonic() + 1.1 * FINDINGS_ROUNDS * max(5, 0.02 * members)
             while time.monotonic() < end:
                 samples.append(node.metrics())
                 time.sleep(1)
             status = Path(f"/proc/{node.pid}/status").read_text()
             memory[members] = 1024 * int(status.partition("VmHWM:")[2].split()[0])
-        found = {name: value for name, value in samples[-1].items() if name.startswith("p2p_findings") and value}
-        if list(found.values()) != [1] or "instance_failing" not in str(found):
-            raise Trouble(f"the last member's failing instance should be the one finding: {found}")
-        usual = statistics.median(it["process_resident_memory_bytes"] for it in samples)
+        reported = {name: value for name, value in samples[-1].items() if name.startswith("p2p_findings") and value}
+        if list(reported.values()) != [1] or "instance_failing" not in str(reported):
+            raise Trouble(f"the last member's failing instance should be the one finding: {reported}")
+        usual = statistics.median(sample["process_resident_memory_bytes"] for sample in samples)
         print(
             f"{members} members: {usual / 1e6:.1f} MB, and {memory[members] / 1e6:.1f} MB at the peak; at most "
-            f"{max(it['process_open_fds'] for it in samples):.0f} open files; {samples[-1][DIALS]:.0f} dials"
+            f"{max(sample['process_open_fds'] for sample in samples):.0f} open files; {samples[-1][DIALS]:.0f} dials"
         )
     print(f"{(memory[arguments.members] - memory[FEW]) / (arguments.members - FEW) / 1000:.1f} KB per member")
 
@@ -130,7 +130,7 @@ def received(nodes: list[Node]) -> list[tuple[float, float]]:
         return sample.startswith("p2p_gossip_frames_total") and '"received"' in sample and '"states"' in sample
 
     taken = own_gossip.scrape(nodes)
-    return [(found[RECEIVED], sum(found[it] for it in found if is_whole(it))) for found, _ in taken]
+    return [(metrics[RECEIVED], sum(metrics[name] for name in metrics if is_whole(name))) for metrics, _ in taken]
 
 
 def policy(arguments: argparse.Namespace, folder: str) -> None:
@@ -141,7 +141,7 @@ def policy(arguments: argparse.Namespace, folder: str) -> None:
             nodes = [cluster.start(name, arguments.node, port=port) for name, port in zip(names, ports, strict=True)]
             for node in nodes:
                 node.await_ready(120)
-                wait_for(partial(knows, node, count), "a cluster", 120, pause=0.5)
+                wait_for(partial(knows, node, count), "a cluster", 120, interval=0.5)
             time.sleep(15)
             for version in 1, 2:
                 before, began = received(nodes), time.monotonic()
@@ -153,8 +153,8 @@ def policy(arguments: argparse.Namespace, folder: str) -> None:
                 ]
                 print(
                     f"{count} nodes, version {version}: confirmed by all after {took:.2f} s; a node receives "
-                    f"{statistics.median(it[0] for it in grown):,.0f} bytes (median), and at most "
-                    f"{max(it[1] for it in grown):.0f} messages with whole states"
+                    f"{statistics.median(growth[0] for growth in grown):,.0f} bytes (median), and at most "
+                    f"{max(growth[1] for growth in grown):.0f} messages with whole states"
                 )
 
 

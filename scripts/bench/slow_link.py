@@ -22,7 +22,7 @@ from queue import SimpleQueue
 
 from harness import namespaces
 from harness.nodes import Cluster, binaries
-from harness.process import PATIENCE, PORTS, Trouble, free_ports, main_with, run, wait_for
+from harness.process import PORTS, TIMEOUT, Trouble, free_ports, main_with, run, wait_for
 
 BYTES_PER_SECOND = 1_250_000
 DELAY = 0.01
@@ -137,9 +137,7 @@ def both_ways(connection: socket.socket) -> tuple[float, float]:
 
 def measure(name: str, address: tuple[str, int]) -> None:
     with ExitStack() as stack, ThreadPoolExecutor(SESSIONS + 1) as pool:
-        *sessions, bulk = (
-            stack.enter_context(socket.create_connection(address, PATIENCE)) for _ in range(SESSIONS + 1)
-        )
+        *sessions, bulk = (stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(SESSIONS + 1))
         bulk.sendall(b"d")
         download(bulk, 30)
         rate = pool.submit(download, bulk, 10)
@@ -162,15 +160,15 @@ def through_nodes(folder: Path, server: int, is_relayed: bool) -> None:
         cluster.start("entry", settings=office | listeners)
         if is_relayed:
             cluster.start("provider", settings=office | services)
-        wait_for(lambda: list(hub.states().values()).count("alive") == 2 + is_relayed, "all meet", pause=0.5)
+        wait_for(lambda: list(hub.states().values()).count("alive") == 2 + is_relayed, "all meet", interval=0.5)
         cluster.apply(POLICY)
 
         def serves() -> bool:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", listener), PATIENCE) as session:
+            with suppress(OSError), socket.create_connection(("127.0.0.1", listener), TIMEOUT) as session:
                 return round_trip(session) > 0
             return False
 
-        wait_for(serves, "the service is reached", pause=0.5)
+        wait_for(serves, "the service is reached", interval=0.5)
         measure("relayed" if is_relayed else "two nodes", ("127.0.0.1", listener))
 
 

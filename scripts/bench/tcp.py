@@ -113,17 +113,17 @@ def round_trip(ports: Ports) -> float:
 
 def idle_kilobytes(server: socket.socket, ports: Ports, processes: Sequence[Process], count: int) -> float:
     before = sum(process.rss_bytes() for process in processes)
-    with ExitStack() as held:
+    with ExitStack() as connections:
         for _ in range(count):
             for end in connect(ports["bytes"], server):
-                held.enter_context(end)
+                connections.enter_context(end)
         return float(sum(process.rss_bytes() for process in processes) - before) / count / 1e3
 
 
 def pause_ms(server: socket.socket, ports: Ports, manager: ServiceManager, node: Process, count: int) -> float:
     """From the last byte that passes one connection before a restart of `node`, until each has passed one after it."""
-    with ExitStack() as held:
-        connections = [tuple(map(held.enter_context, connect(ports["bytes"], server))) for _ in range(count)]
+    with ExitStack() as open_sockets:
+        connections = [tuple(map(open_sockets.enter_context, connect(ports["bytes"], server))) for _ in range(count)]
         stopping = threading.Thread(target=manager.stop_for_restart, args=[node])
         stopping.start()
         client, accepted = connections[0]
@@ -144,13 +144,17 @@ def pause_ms(server: socket.socket, ports: Ports, manager: ServiceManager, node:
 
 
 def print_heading(title: str, envoy_binary: str | None) -> None:
-    rivals = [proxy_pairs.version("haproxy"), *([envoy.version(envoy_binary)] if envoy_binary else [])]
-    print(f"| {title} | two nodes |", *(f"two of {rival} | ratio |" for rival in rivals))
-    print("|---|---" * (1 + len(rivals)) + "|")
+    competitors = [proxy_pairs.version("haproxy"), *([envoy.version(envoy_binary)] if envoy_binary else [])]
+    print(f"| {title} | two nodes |", *(f"two of {competitor} | ratio |" for competitor in competitors))
+    print("|---|---" * (1 + len(competitors)) + "|")
 
 
-def print_row(what: str, ours: float, *rivals: float) -> None:
-    print(f"| {what} | {ours:.0f} |", *(f"{theirs:.0f} | {ours / theirs:.2f} |" for theirs in rivals), flush=True)
+def print_row(description: str, ours: float, *competitors: float) -> None:
+    print(
+        f"| {description} | {ours:.0f} |",
+        *(f"{theirs:.0f} | {ours / theirs:.2f} |" for theirs in competitors),
+        flush=True,
+    )
 
 
 def main() -> None:
@@ -181,15 +185,15 @@ def main() -> None:
             "download, MiB/s": partial(throughput, server, False),
             "Redis round trip, µs": round_trip,
         }
-        for what, measure in measures.items():
+        for description, measure in measures.items():
             rounds = [[measure(ports) for ports, _ in systems] for _ in range(arguments.rounds)]
-            print_row(what, *map(statistics.median, zip(*rounds, strict=True)))
+            print_row(description, *map(statistics.median, zip(*rounds, strict=True)))
         print_row(f"memory of both for each of {arguments.idle:,} idle connections, KB", *costs)
         ports, nodes = systems[0]
         for node in nodes if arguments.resumed else []:
-            pause = pause_ms(server, ports, managers[node.name], node, arguments.resumed)
-            what = f"pause of {arguments.resumed:,} connections while the {node.name} node restarts, ms"
-            print(f"| {what} | {pause:.0f} |" + " | |" * (len(systems) - 1))
+            outage = pause_ms(server, ports, managers[node.name], node, arguments.resumed)
+            description = f"pause of {arguments.resumed:,} connections while the {node.name} node restarts, ms"
+            print(f"| {description} | {outage:.0f} |" + " | |" * (len(systems) - 1))
 
 
 if __name__ == "__main__":

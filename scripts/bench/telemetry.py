@@ -18,13 +18,13 @@ Result = dict[str, Any]
 SHARES = {"untraced": None, "sampled": 0.01, "traced": 1}
 
 
-def options(words: list[str]) -> argparse.Namespace:
+def options(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
     parser.add_argument("--warmup", type=float, default=1)
     parser.add_argument("--no-instructions", action="store_true")
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
@@ -45,8 +45,8 @@ def measure(arguments: argparse.Namespace, folder: str) -> Iterator[Result]:
         for number in range(arguments.rounds):
             for name, node in reversed(nodes.items()) if number % 2 else nodes.items():
                 load = h2load.Load(cluster.directory, node.address, 8, 32, others)
-                found = load.measure(arguments.warmup, arguments.seconds, {name: node})
-                yield {"kind": "node", "node": name, "cpu_us": found["cpu_seconds_per_100k"][name] * 10}
+                figures = load.measure(arguments.warmup, arguments.seconds, {name: node})
+                yield {"kind": "node", "node": name, "cpu_us": figures["cpu_seconds_per_100k"][name] * 10}
         metrics = json.loads(run("taskset", "-c", tested, driver, "telemetry"))
         yield metrics | {"kind": "metrics", "bytes": len(nodes["untraced"].metrics_text()) + metrics["members_bytes"]}
         if not arguments.no_instructions and instructions.available():
@@ -73,5 +73,8 @@ class Results:
         table = Table("calls traced", "CPU us", "instructions")
         for name, results in self.nodes.items():
             figures = ([result[key] for result in results if key in result] for key in ("cpu_us", "instructions"))
-            table.row(f"{SHARES[name] or 0:.0%}", *(f"{statistics.median(it):,.0f}" if it else "" for it in figures))
+            table.row(
+                f"{SHARES[name] or 0:.0%}",
+                *(f"{statistics.median(values):,.0f}" if values else "" for values in figures),
+            )
         return [table.text(markdown), *self.metrics] if table.rows else []

@@ -105,7 +105,9 @@ def send(cluster: Cluster, load: Load, url: str, token: str, share: float) -> No
         command += ["--identity", cluster.certificate("admin"), cluster.key("admin")]
     if load.protocol == "json":
         command.append("--http1")
-    done = subprocess.run([*command, *(f"--header={it}" for it in headers)], input=body(load), capture_output=True)
+    done = subprocess.run(
+        [*command, *(f"--header={header}" for header in headers)], input=body(load), capture_output=True
+    )
     if done.returncode != 0:
         raise Trouble(f"{load}: {done.stderr.decode()}")
 

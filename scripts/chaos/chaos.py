@@ -4,7 +4,7 @@
   table [ROW...]   each fault once, in a fresh cluster; prints the table of docs/design/routing.md
   random           overlapping faults in five nodes, of which one provider stays healthy and reachable
 
-Exit code 1 if a call fails that must not, or if one that is not idempotent is executed twice; the logs are kept then.
+Exit code 1 if a call fails that must not, or if a non-idempotent call is executed twice; the logs are kept then.
 Runs in namespaces of its own. Needs unshare, iproute2 and nftables, and installs grpcio in the target directory.
 """
 
@@ -95,7 +95,7 @@ class Client:
 
     def warm_up(self, hosts: list[FaultyHost]) -> "Client":
         for host in (host for host in hosts if "grpc" in host.processes):
-            wait_for(partial(self.reaches, host), f"{host.name} serves", pause=0.2)
+            wait_for(partial(self.reaches, host), f"{host.name} serves", interval=0.2)
         self.calls.clear()
         return self
 
@@ -175,16 +175,22 @@ class Row:
 
 
 ROWS = {
-    "link": Row("the link to the provider drops packets", lambda entry, it: it.cut_from(entry)),
-    "firewall": Row("a firewall forgets open connections", lambda entry, it: it.forgotten([entry]), sole=True),
-    "host": Row("the provider's host freezes", lambda _, it: it.frozen("node", "grpc")),
-    "service": Row("the service hangs", lambda _, it: it.frozen("grpc")),
+    "link": Row("the link to the provider drops packets", lambda entry, provider: provider.cut_from(entry)),
+    "firewall": Row(
+        "a firewall forgets open connections", lambda entry, provider: provider.forgotten([entry]), sole=True
+    ),
+    "host": Row("the provider's host freezes", lambda _, provider: provider.frozen("node", "grpc")),
+    "service": Row("the service hangs", lambda _, provider: provider.frozen("grpc")),
     "local": Row("the service beside the entry node hangs", lambda entry, _: entry.frozen("grpc")),
-    "503": Row("the upstream returns HTTP 503", lambda _, it: it.returning_503()),
-    "kill": Row("the provider's node is killed", lambda _, it: it.stopped("node")),
-    "stop": Row("the provider's node is stopped", lambda _, it: it.stopped("node", signal.SIGTERM), safe="Get Put"),
+    "503": Row("the upstream returns HTTP 503", lambda _, provider: provider.returning_503()),
+    "kill": Row("the provider's node is killed", lambda _, provider: provider.stopped("node")),
+    "stop": Row(
+        "the provider's node is stopped", lambda _, provider: provider.stopped("node", signal.SIGTERM), safe="Get Put"
+    ),
     "restart": Row("nodes and service are killed, and start within 7 s", restarts, True, ""),
-    "busy": Row("all workers are busy for 20 s (40 s deadlines)", lambda _, it: busy(it, 20), True, "Get Put", 40),
+    "busy": Row(
+        "all workers are busy for 20 s (40 s deadlines)", lambda _, provider: busy(provider, 20), True, "Get Put", 40
+    ),
     "slow": Row("other calls take 20 s", lambda entry, _: slow_calls(Client(entry), 2, 20), True, "Get Put"),
     "hasty": Row(
         "another client has 1 ms deadlines", lambda entry, _: Client(entry).load(0.001, 0.001), True, "Get Put"

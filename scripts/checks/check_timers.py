@@ -13,7 +13,7 @@ from pathlib import Path
 from harness.process import ROOT, Trouble, main_with
 
 PAGE = "docs/design/timers.md"
-# What in a definition shows its unit, and the seconds of that unit. The first match counts.
+# The text in a definition that identifies its unit, and the seconds of that unit. The first match wins.
 UNITS = {
     r'from_millis|_MS:|\dms"': 0.001,
     r'from_secs|_SECONDS:|\ds"|\* 60\b|86_400|3_?600': 1,
@@ -27,10 +27,10 @@ def durations(path: Path, text: str) -> Iterator[tuple[str, float]]:
     """Yields each constant and configuration key with its seconds, or 0 if it does not look like a duration."""
     module = path.parent.name if path.stem == "mod" else path.stem
     code = re.split(r"\bmod tests \{", text)[0]
-    for found in re.finditer(r'const (?!(?:HOUR|DAY):)(\w+): \w+ =([^;]*);|(\w+): Duration = ("\w+")', code):
-        unit = next((seconds for sign, seconds in UNITS.items() if re.search(sign, found[0])), 0)
-        factors = re.findall(r"\b\d[\d_]*", found[2] or found[4])
-        yield found[3] or f"{module}::{found[1]}", unit * math.prod(map(int, factors))
+    for match in re.finditer(r'const (?!(?:HOUR|DAY):)(\w+): \w+ =([^;]*);|(\w+): Duration = ("\w+")', code):
+        unit = next((seconds for sign, seconds in UNITS.items() if re.search(sign, match[0])), 0)
+        factors = re.findall(r"\b\d[\d_]*", match[2] or match[4])
+        yield match[3] or f"{module}::{match[1]}", unit * math.prod(map(int, factors))
 
 
 def main() -> None:

@@ -144,7 +144,7 @@ def call_both_services() -> None:
 
 
 def join_with_the_released_package() -> None:
-    wait_for(lambda: subprocess.call(["pg_isready", "-q"]) == 0, "PostgreSQL", TIMEOUT, pause=1)
+    wait_for(lambda: subprocess.call(["pg_isready", "-q"]) == 0, "PostgreSQL", TIMEOUT, interval=1)
     sh("""echo "alter user postgres password 'secret'" | su - postgres -c psql""")
     sh("dpkg --install /mnt/old.deb")
     Path("/root/c-1.yaml").write_text(COORDINATOR)
@@ -163,7 +163,7 @@ def upgrade() -> None:
     # Its process still is the released one.
     sh("systemctl restart c-1")
     sh(f"{CTL} config set services '[{CART}, {CARTS}]' --reload")
-    wait_for(lambda: "shop.Cart" in sh(f"{ADMIN} services list"), "the service", TIMEOUT, pause=1)
+    wait_for(lambda: "shop.Cart" in sh(f"{ADMIN} services list"), "the service", TIMEOUT, interval=1)
     call_once()
 
 
@@ -220,7 +220,7 @@ def release_a_removed_listener() -> None:
 
 def return_after_a_crash() -> None:
     sh("systemctl kill --signal=KILL p2p-node")
-    wait_for(lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active", "a restart", TIMEOUT, pause=1)
+    wait_for(lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active", "a restart", TIMEOUT, interval=1)
     call_once()
 
 

@@ -131,16 +131,16 @@ def hosts(network: None, stack: ExitStack) -> Callable[..., list[Host]]:
     """Sets up a cluster of hosts, the first a coordinator. Keywords are settings."""
 
     def create(*names: str, **settings: object) -> list[Host]:
-        made = [Host(name, number) for number, name in enumerate(names, 1)]
-        for host in made:
+        created = [Host(name, number) for number, name in enumerate(names, 1)]
+        for host in created:
             stack.callback(host.power_off)
-            if host is made[0]:
+            if host is created[0]:
                 host.init()
             else:
-                host.run(host.join_command(made[0]))
+                host.run(host.join_command(created[0]))
             host.configure(**settings)
             host.start_node()
-        return made
+        return created
 
     return create
 
@@ -158,7 +158,7 @@ def add_host(network: None, stack: ExitStack) -> Callable[..., Host]:
         how = f"join {create_token(coordinator, f'--role {role} --node {name}')}" if coordinator else "init"
         host.run(f"p2pctl {how} --node {name} --advertise {host.address}")
         host.start_node()
-        wait_for(lambda: all(name in it.members() for it in hosts if "node" in it.processes), f"{name} is known")
+        wait_for(lambda: all(name in host.members() for host in hosts if "node" in host.processes), f"{name} is known")
         return host
 
     return add

@@ -31,7 +31,7 @@ def series(draw, is_down, is_called=True):
         'p2p_requests_failed_total{method="api/GET"': accumulate(failing),
     }
     return [
-        {"series": name + ',cluster_id="shop"}', "values": " ".join(str(int(it)) for it in each)}
+        {"series": name + ',cluster_id="shop"}', "values": " ".join(str(int(value)) for value in each)}
         for name, each in values.items()
     ]
 
@@ -45,7 +45,7 @@ def check(folder, scenario):
     files = (Path(ROOT, f"deploy/prometheus/{name}.yml").read_text() for name in ("rules", "alerts"))
     rules = [rule for text in files for group in yaml.safe_load(text)["groups"] for rule in group["rules"]]
     # The other rules have no input here, and would take most of the time.
-    rules = [it for it in rules if re.search("no_provider|failing|p2p_requests_failed_total", it["expr"])]
+    rules = [rule for rule in rules if re.search("no_provider|failing|p2p_requests_failed_total", rule["expr"])]
     (folder / "rules.yml").write_text(json.dumps({"groups": [{"name": "all", "rules": rules}]}))
     tests = []
     for seed in range(25):

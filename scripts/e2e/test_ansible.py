@@ -49,10 +49,10 @@ def boot(host, number, debian, stack):
     (root / "etc/hosts").write_text(f"127.0.0.1 localhost {host}\n")
     booted = Process(host, machine.boot_command(root), f"{host}.log")
     stack.callback(booted.stop)
-    wait_for(lambda: booted.alive() and on(host, "true").returncode == 0, f"{host} boots", 90, pause=1)
+    wait_for(lambda: booted.alive() and on(host, "true").returncode == 0, f"{host} boots", 90, interval=1)
     if host == "db-1":
         set_password = "psql -h 127.0.0.1 -U postgres -c \"alter user postgres password 'secret'\""
-        wait_for(lambda: on(host, set_password).returncode == 0, "PostgreSQL has a password", 90, pause=1)
+        wait_for(lambda: on(host, set_password).returncode == 0, "PostgreSQL has a password", 90, interval=1)
 
 
 def play(*arguments, succeeds=True):
@@ -111,7 +111,7 @@ def test_a_host_gets_no_listener_at_the_address_of_its_own_server():
 
 
 @pytest.mark.parametrize(
-    ("mistake", "cause"),
+    ("invalid", "cause"),
     [
         ({"address": ROW["address"]}, "already the address of api"),
         ({"name": "api.internal"}, "already the name"),
@@ -131,10 +131,10 @@ def test_a_host_gets_no_listener_at_the_address_of_its_own_server():
         ({"protocol": "HTTP"}, "protocol is"),
     ],
 )
-def test_a_mistake_in_the_table_is_named(mistake, cause):
+def test_an_error_in_the_table_is_named(invalid, cause):
     second = ROW | {"service": "other", "address": "127.77.0.2:8080", "name": None}
     with pytest.raises(ValueError, match=cause):
-        p2p_plan([ROW, second | mistake], GROUPS, "db-2", listeners=[{"listen": 9000}])
+        p2p_plan([ROW, second | invalid], GROUPS, "db-2", listeners=[{"listen": 9000}])
 
 
 def test_a_row_takes_every_documented_field_of_a_service():
@@ -159,7 +159,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
     for number, host in enumerate(HOSTS, 1):
         boot(host, number, debian, stack)
-    # The coordinator's address for SSH is not the one that it advertises.
+    # The coordinator's address for SSH is not the address that it advertises.
     assert on("c-1", f"ip address add {machine.SUBNET}.101/32 dev lo").returncode == 0
     run("sed", "-i", f"s/{HOSTS['c-1']}$/{machine.SUBNET}.101/", "inventory.yml")
     assert all(play("--check"))
@@ -190,7 +190,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert added.returncode == 0 and "capability" not in added.stderr
     play("--limit=web-1")
 
-    # A mistake stops at the first host, and leaves it as it was.
+    # An invalid setting stops at the first host, and leaves it as it was.
     assert len(play('-e{"p2p_node_listeners": [{"listen": "nowhere"}]}', succeeds=False)) == 1
     assert on("c-1", "p2pctl config validate").returncode == 0
 
@@ -233,7 +233,7 @@ def test_one_run_leads_to_a_working_psql_and_a_second_changes_nothing(project, d
     assert on("c-1", "find /etc/p2p /var/lib/p2p-node -type f").stdout == ""
     assert on("c-1", f"{advice('p2pctl ca restore')} {secret}").returncode == 0
     play()
-    wait_for(lambda: on("c-1", "p2pctl cluster nodes").stdout.count(" alive ") == 3, "one cluster", 60, pause=1)
+    wait_for(lambda: on("c-1", "p2pctl cluster nodes").stdout.count(" alive ") == 3, "one cluster", 60, interval=1)
 
     # The package names an installation by hand, and stays enabled when it is removed and installed again.
     install = "dpkg --install /var/cache/p2p-node.deb"

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, wait_for
 
 from .support.mesh import Mesh
 
@@ -96,16 +96,16 @@ class Gunicorns(Mesh):
         """Returns what the deploy has printed, and the servers that it has restarted."""
         Path("restarted").write_text("")
         line = ["services", "deploy", "api", "--all", *flags, "--", sys.executable, "restart.py", server, release]
-        done = subprocess.run([*self.cluster.as_admin(), *line], capture_output=True, text=True, timeout=3 * PATIENCE)
+        done = subprocess.run([*self.cluster.as_admin(), *line], capture_output=True, text=True, timeout=3 * TIMEOUT)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr, Path("restarted").read_text().split()
 
-    def load(self, pause=0.03, timeout=5):
+    def load(self, interval=0.03, timeout=5):
         """Calls until the test ends. Returns a list that gains an entry for each failed call."""
         done, failures = threading.Event(), []
 
         def call():
-            while not done.wait(pause):
+            while not done.wait(interval):
                 try:
                     urlopen(f"http://127.0.0.1:{self.port}/", timeout=timeout).close()
                 except (OSError, HTTPException) as error:
@@ -120,7 +120,7 @@ HOSTS = ["a-default", "b-default", "d-default"]
 
 
 @pytest.mark.parametrize(
-    ("release", "check", "why"),
+    ("release", "check", "reason"),
     [
         ("crashes", ["--health-url=/up"], "was healthy, but failed within"),
         ("cannot-load", [], "an open port is the only health check"),
@@ -128,31 +128,31 @@ HOSTS = ["a-default", "b-default", "d-default"]
     ],
     ids=["crashes", "cannot-load", "returns-500"],
 )
-def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, why):
+def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, reason):
     site = Gunicorns(new_cluster, stack, *HOSTS, check=check)
     site.load()
-    said, restarted = site.deploy(1, release)
-    assert restarted == HOSTS[:1] and why in said
-    assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in said
+    output, restarted = site.deploy(1, release)
+    assert restarted == HOSTS[:1] and reason in output
+    assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in output
     if release == "returns-500":
-        assert "a stays drained" in said and "p2pctl services enable api --instance default --node a" in said
+        assert "a stays drained" in output and "p2pctl services enable api --instance default --node a" in output
         wait_for(lambda: site.providers()[0]["state"] == "draining", "the lasting drain")
     assert site.deploy(0, "good", "--min-healthy=1s")[1] == HOSTS
-    wait_for(lambda: {it["state"] for it in site.providers()} == {"serving"}, "all serve")
+    wait_for(lambda: {provider["state"] for provider in site.providers()} == {"serving"}, "all serve")
 
 
-@pytest.mark.parametrize(("release", "pause"), [("returns-500", 0.15), ("calls-hang", 0.03)])
-def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster, stack, release, pause):
+@pytest.mark.parametrize(("release", "interval"), [("returns-500", 0.15), ("calls-hang", 0.03)])
+def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster, stack, release, interval):
     site = Gunicorns(new_cluster, stack, *HOSTS)
-    site.load(pause, timeout=1)
-    said, restarted = site.deploy(1, release)
-    assert restarted == HOSTS[:1] and "calls have failed" in said
+    site.load(interval, timeout=1)
+    output, restarted = site.deploy(1, release)
+    assert restarted == HOSTS[:1] and "calls have failed" in output
 
 
 def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, stack):
     site = Gunicorns(new_cluster, stack, *HOSTS[:2], check=["--health-url=/up", "--health-interval=1h"])
-    said, restarted = site.deploy(1, "crashes", "-ojson")
-    report = json.loads(said.partition("\n}")[0] + "}")
+    output, restarted = site.deploy(1, "crashes", "-ojson")
+    report = json.loads(output.partition("\n}")[0] + "}")
     assert restarted == HOSTS[:1] and (report["deployed"], report["failed"]) == ([], [{"node_id": "a"}])
     assert (report["untouched"], report["restarted"]) == ([{"node_id": "b"}], ["a"])
 
@@ -168,7 +168,7 @@ def test_a_fix_goes_first_to_the_instance_whose_calls_fail(new_cluster, stack, s
     site = Gunicorns(new_cluster, stack, *servers)
     site.install(servers[1], "returns-500")
     failures = site.load()
-    wait_for(lambda: "calls fail with" in site.providers()[1].get("ejection", ""), "the ejection", pause=0.3)
+    wait_for(lambda: "calls fail with" in site.providers()[1].get("ejection", ""), "the ejection", interval=0.3)
     assert site.deploy(0, "good", "--min-healthy=1s", server="{node}-{instance}")[1] == servers[::-1]
     assert len(failures) < 20
 
@@ -178,11 +178,11 @@ def test_replicas_on_one_host_are_deployed_one_at_a_time(new_cluster, stack):
     site = Gunicorns(new_cluster, stack, "a-blue", "a-default")
     assert "put {instance} in the command" in site.deploy(1, "good")[0]
     failures = site.load()
-    said, restarted = site.deploy(0, "good", "--min-healthy=1s", server="a-{instance}")
-    assert sorted(restarted) == ["a-blue", "a-default"] and "a/blue: ready after" in said and not failures
+    output, restarted = site.deploy(0, "good", "--min-healthy=1s", server="a-{instance}")
+    assert sorted(restarted) == ["a-blue", "a-default"] and "a/blue: ready after" in output and not failures
 
 
-def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(new_cluster, stack):
+def test_the_last_good_server_stays_if_the_host_before_fails_during_its_drain(new_cluster, stack):
     site = Gunicorns(new_cluster, stack, *HOSTS[:2])
     site.load()
     Path("restarted").write_text("")
@@ -191,9 +191,9 @@ def test_the_last_good_server_is_kept_if_the_host_before_fails_during_its_drain(
     with subprocess.Popen([*site.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True) as deploy:
         assert any("b: draining" in line for line in deploy.stderr)
         Path("breaks-later").touch()
-        said = deploy.stderr.read()
-    assert "a was healthy after its restart, but its calls fail now" in said and "no longer drains b." in said
-    assert "Failed or interrupted: a\nUntouched: b" in said and Path("restarted").read_text() == "a-default\n"
+        output = deploy.stderr.read()
+    assert "a was healthy after its restart, but its calls fail now" in output and "no longer drains b." in output
+    assert "Failed or interrupted: a\nUntouched: b" in output and Path("restarted").read_text() == "a-default\n"
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.heavy)])
@@ -203,5 +203,5 @@ def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
     if release == "flaky":
         site.load()
     for _ in range(count):
-        said, restarted = site.deploy(0, release, *(["--min-healthy=1s"] if count == 1 else []))
-        assert sorted(restarted) == HOSTS and "warning" not in said
+        output, restarted = site.deploy(0, release, *(["--min-healthy=1s"] if count == 1 else []))
+        assert sorted(restarted) == HOSTS and "warning" not in output

@@ -9,7 +9,7 @@ from harness import namespaces
 from harness.process import expect, run
 
 # A node logs one cause again only after 10 s without it.
-LOG_PAUSE = 11
+LOG_INTERVAL = 11
 LISTENERS = {"172.17.0.1:8000": "10.0.0.1", "[fd00:17::1]:8000": "fd00:10::1"}
 
 
@@ -42,8 +42,8 @@ def test_a_listener_on_a_bridge_admits_no_other_machine(new_cluster):
     container = attach("box", "172.17.0.", "fd00:17::")
     neighbour = attach("lan", "10.0.0.", "fd00:10::")
     run("sh", "-ec", configure("to-lan", "10.0.0.1", "fd00:10::1"))
-    for pause in 0, LOG_PAUSE:
-        time.sleep(pause)
+    for delay in 0, LOG_INTERVAL:
+        time.sleep(delay)
         run("sh", "-ec", "ip link add br0 type bridge; ip link set to-box master br0")
         run("sh", "-ec", configure("br0", "172.17.0.1", "fd00:17::1"))
         run(*container, "ip", "neighbour", "flush", "all")

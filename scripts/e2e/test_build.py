@@ -26,7 +26,9 @@ def test_the_tests_reuse_the_build_of_the_quick_start():
 
 @pytest.mark.smoke
 def test_the_package_has_no_test_hooks():
-    enabled = {name for it in features("-p p2p-node -p p2pctl --edges=no-dev") for name in it.split(" ")[-1].split(",")}
+    enabled = {
+        name for line in features("-p p2p-node -p p2pctl --edges=no-dev") for name in line.split(" ")[-1].split(",")
+    }
     assert enabled & {"rt-multi-thread", "testing", "test-util"} == {"rt-multi-thread"}
 
 
@@ -40,7 +42,7 @@ def run_script(name, *arguments):
     return subprocess.run([Path(ROOT, "scripts", name), *arguments], capture_output=True, text=True)
 
 
-def notes_without(missing, directory):
+def release_notes_without(missing, directory):
     for name in ALL_FILES:
         if name not in missing:
             (directory / name).write_text("built")
@@ -49,17 +51,17 @@ def notes_without(missing, directory):
 
 @pytest.mark.parametrize("missing", [[], ARM64_FILES, MACOS_FILES, ARM64_FILES + MACOS_FILES])
 def test_the_notes_of_a_release_name_exactly_the_missing_files(missing, tmp_path):
-    notes = notes_without(missing, tmp_path)
-    assert notes.returncode == 0
-    assert [name for name in ALL_FILES if name in notes.stdout] == missing
-    assert bool(notes.stdout) == bool(missing)
+    release_notes = release_notes_without(missing, tmp_path)
+    assert release_notes.returncode == 0
+    assert [name for name in ALL_FILES if name in release_notes.stdout] == missing
+    assert bool(release_notes.stdout) == bool(missing)
 
 
 @pytest.mark.parametrize("missing", X86_64_FILES)
 def test_a_release_needs_each_file_for_x86_64(missing, tmp_path):
-    notes = notes_without([missing], tmp_path)
-    assert notes.returncode == 1
-    assert missing in notes.stderr
+    release_notes = release_notes_without([missing], tmp_path)
+    assert release_notes.returncode == 1
+    assert missing in release_notes.stderr
 
 
 def test_a_release_has_the_version_of_the_workspace_and_its_tag_must_match():

@@ -33,7 +33,7 @@ def test_a_surviving_coordinator_takes_the_root_key(add_host):
     assert "root_key" not in doctor_checks(second)
 
     first.power_off()
-    wait_for(lambda: second.members()["c-1"]["state"] == "down", "c-1 is down", 60, pause=0.5)
+    wait_for(lambda: second.members()["c-1"]["state"] == "down", "c-1 is down", 60, interval=0.5)
     assert "root_key" in doctor_checks(second)
     assert second.attempt("p2pctl certs revoke --admin bob").returncode not in (0, 6)
 
@@ -42,8 +42,8 @@ def test_a_surviving_coordinator_takes_the_root_key(add_host):
     second.run(forget)
     assert "root_key" in doctor_checks(second)
     follow(second, steps)
-    wait_for(lambda: second.attempt("p2pctl certs revoke --admin bob").returncode == 0, "a revocation", pause=1)
-    wait_for(lambda: not doctor_findings(second), "no finding", 60, pause=1)
+    wait_for(lambda: second.attempt("p2pctl certs revoke --admin bob").returncode == 0, "a revocation", interval=1)
+    wait_for(lambda: not doctor_findings(second), "no finding", 60, interval=1)
     for worker in workers:
         second.run(f"p2pctl rpc call p2p.v1.SystemService/Echo {{}} --node {worker.name}")
     add_host("c-3", second, "coordinator")
@@ -58,16 +58,16 @@ def test_workers_renew_at_their_issuer_and_an_eviction_names_whom_it_bans(add_ho
     workers = [add_host(f"w-{number}", first) for number in range(4)]
     for worker in workers:
         before = worker.certificate_expiry()
-        wait_for(lambda worker=worker, before=before: worker.certificate_expiry() > before, "a renewal", pause=0.5)
+        wait_for(lambda worker=worker, before=before: worker.certificate_expiry() > before, "a renewal", interval=0.5)
     # The end of the input declines.
-    asked = first.attempt("script -qc 'p2pctl cluster evict c-2' /dev/null").stdout
-    assert re.search(r"vouched for: own\.\s+Evict c-2", asked), asked
+    prompt = first.attempt("script -qc 'p2pctl cluster evict c-2' /dev/null").stdout
+    assert re.search(r"vouched for: own\.\s+Evict c-2", prompt), prompt
 
 
 def test_root_keeps_its_access_after_a_rotation(add_host):
     host = add_host("c-1")
-    said = host.attempt("p2pctl ca rotate --yes").stderr
-    command = re.search("`(p2pctl certs issue[^`]*)`", said)[1]
+    output = host.attempt("p2pctl ca rotate --yes").stderr
+    command = re.search("`(p2pctl certs issue[^`]*)`", output)[1]
     assert f"c-1$ {command}\n" in MANUAL
     host.run(command)
     host.run("p2pctl cluster nodes")

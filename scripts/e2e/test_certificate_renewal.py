@@ -48,8 +48,8 @@ class Year:
             raise Trouble(f"p2pctl {line}: {done.stderr}")
         return done.stdout.strip()
 
-    def wait(self, name: str, condition: Callable[[], object], what: str) -> None:
-        wait_for(condition, f"{name} {what}", pause=0.2)
+    def wait(self, name: str, condition: Callable[[], object], description: str) -> None:
+        wait_for(condition, f"{name} {description}", interval=0.2)
 
     def file(self, name: str, file: str) -> Path:
         return Path(self.cluster.directory, f"{name}-certs", file)
@@ -57,7 +57,7 @@ class Year:
     def join(self, name: str, role: str, coordinator: str) -> None:
         token = Path(self.cluster.directory, f"{name}.token")
         token.write_text(self.p2pctl(coordinator, f"cluster join-token create --node {name} --role {role}"))
-        files = {f"ssl_{it}_file": str(self.file(name, f"{it}.pem")) for it in ("cert", "key", "ca_cert")}
+        files = {f"ssl_{kind}_file": str(self.file(name, f"{kind}.pem")) for kind in ("cert", "key", "ca_cert")}
         self.settings[name] = {**files, "join_token_file": str(token), "coordinator_mode": role == "coordinator"}
         self.start(name)
 
@@ -86,9 +86,9 @@ class Year:
             "holds the policy": lambda name: self.p2pctl(name, "policy get") == POLICY,
             "accepts new tokens": lambda name: all(accepts(name, token) for token in tokens),
         }
-        for what, condition in conditions.items():
+        for description, condition in conditions.items():
             for name in self.nodes:
-                self.wait(name, partial(condition, name), f"{what} on day {day}")
+                self.wait(name, partial(condition, name), f"{description} on day {day}")
         print(f"day {day}: passed", flush=True)
 
 

@@ -25,8 +25,8 @@ def jump(campaign: Campaign, names: list[str], restarts: bool) -> None:
                 campaign.start(name)
         for file, text in zip(files, before, strict=True):
             wait_for(partial(is_replaced, file, text), f"a new {file.name}", 60, 0.2)
-    what = f"{' and '.join(names)} ahead, {'with' if restarts else 'without'} restarts"
-    campaign.well(list(campaign.ports), what)
+    description = f"{' and '.join(names)} ahead, {'with' if restarts else 'without'} restarts"
+    campaign.well(list(campaign.ports), description)
 
 
 @pytest.mark.heavy

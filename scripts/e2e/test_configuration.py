@@ -36,13 +36,13 @@ def test_the_check_refuses_a_full_disk_on_which_the_node_goes_on(new_cluster, st
 
 
 @pytest.mark.namespaces
-def test_an_edit_of_a_bind_mounted_file_says_why_it_fails(new_cluster):
+def test_an_edit_of_a_bind_mounted_file_fails_with_the_reason(new_cluster):
     new_cluster("c")
     Path("node.yaml").write_text("zone: a\n")
     run("mount", "--bind", "node.yaml", "node.yaml")
-    said = subprocess.getoutput("p2pctl config set zone b --file node.yaml")
+    output = subprocess.getoutput("p2pctl config set zone b --file node.yaml")
     run("umount", "node.yaml")
-    assert "bind-mounted" in said and Path("node.yaml").read_text() == "zone: a\n"
+    assert "bind-mounted" in output and Path("node.yaml").read_text() == "zone: a\n"
 
 
 @pytest.mark.smoke

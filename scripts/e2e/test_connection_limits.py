@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import PATIENCE, run, wait_for
+from harness.process import TIMEOUT, run, wait_for
 
 from .support.mesh import Mesh
 from .support.node_pair import Pair
@@ -35,7 +35,7 @@ def test_the_log_the_list_and_doctor_name_the_limit(new_cluster, binaries, stack
 
     def is_served():
         try:
-            client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+            client = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
             client.sendall(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")
             return client.recv(4) == b"HTTP"
         except ConnectionError:
@@ -51,7 +51,7 @@ def test_the_log_the_list_and_doctor_name_the_limit(new_cluster, binaries, stack
     def findings():
         return json.loads(cluster.attempt("doctor", "-ojson", at=pair.provider.address).stdout)["items"]
 
-    wait_for(lambda: "connections_max" in json.dumps(findings()), "doctor names the limit", pause=0.5)
+    wait_for(lambda: "connections_max" in json.dumps(findings()), "doctor names the limit", interval=0.5)
 
 
 @pytest.mark.smoke

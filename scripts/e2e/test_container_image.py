@@ -25,7 +25,7 @@ def test_the_file_of_the_image_needs_only_a_token_and_a_volume(new_cluster, bina
         Path("container.yaml").write_text(text.replace("/var/lib/p2p-node", "volume"))
         sets = "state_directory=volume", "listen_socket=node.sock", "join_token_file=token", "outbound_only=true", *sets
         command = [binaries / "p2p-node", "--config=container.yaml", "--set=port=0", "--set=bind_address=127.0.0.1"]
-        return cluster.run("container", [*command, *(f"--set={it}" for it in sets)])
+        return cluster.run("container", [*command, *(f"--set={setting}" for setting in sets)])
 
     def health():
         command = ["p2pctl", "--endpoint", f"unix:{os.path.abspath('node.sock')}", "health", "--ready"]

@@ -37,7 +37,7 @@ def network(bridge, number, kind="bridge"):
     for prefix, last in ([], 1), (["ip", "netns", "exec", bridge], 2):
         device = "eth0" if prefix else bridge
         addresses = f"172.{number}.0.{last}/24", f"fd00:{number}::{last}/64 nodad", f"fe80::{last}/64 nodad"
-        run(*prefix, "sh", "-ec", "; ".join(f"ip address add {it} dev {device}" for it in addresses))
+        run(*prefix, "sh", "-ec", "; ".join(f"ip address add {address} dev {device}" for address in addresses))
     namespaces.on(bridge, "ip link set eth0 up", f"ip route add default via 172.{number}.0.1")
     namespaces.on(bridge, f"ip route add default via fd00:{number}::1")
 
@@ -59,7 +59,7 @@ def request(connection, path="/", verb="GET", **headers):
     return None
 
 
-def ask(machine, address, port, *arguments, **headers):
+def send(machine, address, port, *arguments, **headers):
     with suppress(ConnectionResetError), connect(machine, address, port) as connection:
         return request(connection, *arguments, **headers)
     return None
@@ -67,7 +67,7 @@ def ask(machine, address, port, *arguments, **headers):
 
 def call(machine, address, **headers):
     """Calls the gRPC service by Connect, on a socket of this thread."""
-    return ask(machine, address, GRPC, "/shop.Who/Ask", "POST", content_type="application/proto", **headers)
+    return send(machine, address, GRPC, "/shop.Who/Ask", "POST", content_type="application/proto", **headers)
 
 
 def reach(machine, address=HOST, **headers):
@@ -77,7 +77,7 @@ def reach(machine, address=HOST, **headers):
             tcp = echoes(connection) or None
     except ConnectionResetError:
         tcp = None
-    return [tcp, ask(machine, address, HTTP, **headers), call(machine, address, **headers)]
+    return [tcp, send(machine, address, HTTP, **headers), call(machine, address, **headers)]
 
 
 def as_workload(name):
@@ -138,7 +138,7 @@ def test_each_project_is_its_own_workload_whatever_its_subnet(site):
         for number, name in enumerate(names, 18):
             network(name, number)
         for address in HOST, HOST6:
-            assert [reach(it, address) for it in names] == [as_workload(it.split("-")[1]) for it in names]
+            assert [reach(name, address) for name in names] == [as_workload(name.split("-")[1]) for name in names]
         for number, name in enumerate(names, 18):
             remove_network(name, number)
     assert reach(None, "127.0.0.1") == reach(None, HOST) == as_workload("wiki")
@@ -157,7 +157,7 @@ def test_a_rule_against_ipv6_locks_out_no_ipv4_container(site):
 
 
 @pytest.mark.namespaces
-def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
+def test_an_unknown_source_is_reset_even_with_a_token_and_an_open_rule(site):
     site = site([*LISTENERS, {"listen": "172.18.0.1:15433", "service": "db"}])
     site.admit("all", "--interface=br-*")
     site.admit("elsewhere", "--interface=docker0", nodes="c")
@@ -165,10 +165,10 @@ def test_a_stranger_is_reset_even_with_a_token_and_an_open_rule(site):
         site.cluster.p2pctl("policy", "allow", service, "--caller=anonymous", "--caller=token")
     token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=*")
 
-    def assert_reset(machine, address, why):
+    def assert_reset(machine, address, reason):
         assert reach(machine, address) == reach(machine, address, authorization=f"Bearer {token}") == NOBODY
-        assert ask(machine, address, GRPC, "/livez") is None
-        assert why in site.last_refusal()
+        assert send(machine, address, GRPC, "/livez") is None
+        assert reason in site.last_refusal()
 
     assert_reset("docker0", HOST, "give the project a network with a named bridge")
     network("br-veth", 21, kind="veth")
@@ -209,7 +209,7 @@ def test_the_advice_for_a_refused_bridge_admits_it(site):
     assert reach("br-shop") == NOBODY
     wait_for(lambda: "--interface br-shop" in Path(site.web.log).read_text(), "the advice in the log")
     site.cluster.p2pctl(*site.last_refusal().split("`")[1].split()[1:])
-    assert [it if it is True else it[0] for it in reach("br-shop")] == [True, 403, 403]
+    assert [result if result is True else result[0] for result in reach("br-shop")] == [True, 403, 403]
 
 
 @pytest.mark.namespaces
@@ -219,13 +219,13 @@ def test_a_web_page_gets_no_rights_of_a_container_or_a_user(site):
     network("br-shop", 18)
     for machine in "br-shop", None:
         for headers in {"origin": "https://evil.example"}, {"sec_fetch_site": "cross-site"}, {"host": "evil.example"}:
-            assert [it[0] for it in reach(machine, **headers)[1:]] == [403, 401], (machine, headers)
+            assert [result[0] for result in reach(machine, **headers)[1:]] == [403, 401], (machine, headers)
     assert reach("br-shop", host=HOST) == as_workload("shop")
     for host in HOST, "0.0.0.0", "[fd00:17::1]", "web":
-        assert [it[0] for it in reach(None, host=host)[1:]] == [403, 401], host
+        assert [result[0] for result in reach(None, host=host)[1:]] == [403, 401], host
     for host in "localhost", "127.0.0.1", "[::1]", "host.containers.internal":
         assert reach(None, host=host) == as_workload("shop"), host
-    assert ask(None, HOST, HTTP, host="shop.lan") == (200, "shop")
+    assert send(None, HOST, HTTP, host="shop.lan") == (200, "shop")
 
 
 @pytest.mark.namespaces
@@ -265,9 +265,9 @@ def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
     network("br-shop", 18)
     session = connect(None, "127.0.0.1", TCP)
     assert echoes(session)
-    for listen, word in (f"0.0.0.0:{TCP}", "changed"), (TCP, "unchanged"):
-        said = site.at_web(f"listeners add db --listen {listen} --file web.yaml")
-        assert said.stdout.startswith(f"{word}: 0.0.0.0:{TCP} leads to db"), said
+    for listen, expected in (f"0.0.0.0:{TCP}", "changed"), (TCP, "unchanged"):
+        output = site.at_web(f"listeners add db --listen {listen} --file web.yaml")
+        assert output.stdout.startswith(f"{expected}: 0.0.0.0:{TCP} leads to db"), output
     assert echoes(session) and echoes(connect("br-shop", HOST, TCP)) and echoes(connect(None, "127.0.0.1", TCP))
     with pytest.raises(OSError, match="in use"):
         socket.create_server(("127.0.0.1", TCP))
@@ -282,8 +282,8 @@ def test_widening_a_listener_keeps_its_connections_until_it_is_removed(site):
 @pytest.mark.namespaces
 def test_a_node_does_not_dial_its_wildcard_listener_at_any_address(site):
     site = site()
-    said = site.at_web(f"services register loop --upstream tcp://{HOST}:{TCP}")
-    assert "this node's own listener" in said.stderr
+    output = site.at_web(f"services register loop --upstream tcp://{HOST}:{TCP}")
+    assert "this node's own listener" in output.stderr
 
 
 @pytest.mark.namespaces
@@ -292,16 +292,16 @@ def test_a_listener_with_a_workload_is_reported_where_its_address_misleads(site)
         return site.at_web(f"listeners add db --listen {address}:{TCP} --workload shop --file web.yaml").stderr
 
     def is_reported():
-        found = ["172.18.0.1" in site.at_web("doctor").stdout, "no address" in site.at_web("listeners list").stdout]
-        assert found[0] == found[1]
-        return found[0]
+        reported = ["172.18.0.1" in site.at_web("doctor").stdout, "no address" in site.at_web("listeners list").stdout]
+        assert reported[0] == reported[1]
+        return reported[0]
 
     site = site([])
     network("br-shop", 18)
     network("eth1", 19, kind="veth")
     run("ip", "route", "add", "default", "via", "172.19.0.2")
-    said = add("172.18.0.1")
-    assert "follow the address" in said and "default route" not in said and "default route" in add("172.19.0.1")
+    output = add("172.18.0.1")
+    assert "follow the address" in output and "default route" not in output and "default route" in add("172.19.0.1")
     assert "never a wildcard" in add("0.0.0.0")
     assert not is_reported()
     remove_network("br-shop", 18)

@@ -27,13 +27,13 @@ def listener(pair, stack):
 
 @pytest.mark.smoke
 def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
-    seen = []
+    paths = []
 
-    def show_page(request):
-        seen.append(request.path)
+    def serve_page(request):
+        paths.append(request.path)
         request.respond(200, headers={"content-type": "text/html"})
 
-    upstream, (port,) = serve_http(stack, show_page), free_ports(1)
+    upstream, (port,) = serve_http(stack, serve_page), free_ports(1)
     cluster = new_cluster("c")
     service = {"name": "shop-api", "protocol": "http", "upstream": f"http://127.0.0.1:{upstream}"}
     cluster.start("c", settings={"services": [service], "policy_listener_ports": [port]}).await_ready()
@@ -62,17 +62,17 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
         ):
             browser.open(f"{page}/page-{name}")
             browser.run(LOAD_IMAGE, f"{named}/image-{name}", referrer_policy)
-    assert "/page-own" in seen
-    assert [path for path in seen if "image" in path] == ["/image-own", "/image-allowed"]
+    assert "/page-own" in paths
+    assert [path for path in paths if "image" in path] == ["/image-own", "/image-allowed"]
 
     run("curl", "-fsS", "--noproxy", "*", "-H", "host: shop.example", f"http://127.128.0.1:{port}/public")
-    assert seen[-1] == "/public"
+    assert paths[-1] == "/public"
 
 
 @pytest.mark.parametrize("header", ["origin", "sec-fetch-site"])
 def test_a_call_that_looks_like_a_pages_is_refused_with_its_header(listener, header):
     with grpc.insecure_channel(listener, OPTIONS) as channel:
-        ask = channel.unary_unary("/shop.Prices/Ask")
-        refused = ask.future(b"", timeout=10, metadata=[(header, "https://shop.example")])
+        call = channel.unary_unary("/shop.Prices/Ask")
+        refused = call.future(b"", timeout=10, metadata=[(header, "https://shop.example")])
         assert (refused.code(), f"`{header}`" in refused.details()) == (grpc.StatusCode.UNAUTHENTICATED, True)
-        assert ask(b"tea", timeout=10) == b"tea"
+        assert call(b"tea", timeout=10) == b"tea"

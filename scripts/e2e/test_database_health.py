@@ -17,7 +17,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from harness import servers
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, wait_for
 
 from .support.findings import findings
 from .support.server import serve_http
@@ -56,7 +56,7 @@ STARTS = {"postgres": postgres, "mysql": mysql, "redis": redis_server, "memcache
 
 
 def register(pair, scheme, port, *flags):
-    """Returns what the command says."""
+    """Returns the command's output."""
     command = "services", "register", "db", f"--upstream={scheme}://127.0.0.1:{port}", *flags
     done = pair.cluster.attempt(*command, at=pair.provider.address)
     assert done.returncode == 0, done.stderr
@@ -99,15 +99,15 @@ def frozen(server):
 
 def await_checks(pair, count):
     """Waits for that many checks of another service, which has the shortest interval."""
-    seen = []
+    checks = []
 
     def count_check(request):
-        seen.append(1)
+        checks.append(1)
         request.respond(204)
 
     with ExitStack() as stack:
         pair.register("ticks", serve_http(stack, count_check), "http", "--health-url=/", "--health-interval=100ms")
-        wait_for(lambda: len(seen) >= count, f"{count} checks", 4 * PATIENCE, pause=0.2)
+        wait_for(lambda: len(checks) >= count, f"{count} checks", 4 * TIMEOUT, interval=0.2)
         pair.services("deregister", "ticks", "--yes")
 
 
@@ -116,17 +116,17 @@ def test_a_frozen_server_is_a_finding_until_it_thaws_and_passes_for_no_other(pai
     (port,) = free_ports(1)
     server = STARTS[scheme](pair.cluster, stack, port)
     for other in STARTS.keys() - {scheme}:
-        said = register(pair, other, port, "--health-timeout=500ms")
-        assert "not serving" in said and "if this is no " in said, other
+        output = register(pair, other, port, "--health-timeout=500ms")
+        assert "not serving" in output and "if this is no " in output, other
     register(pair, scheme, port, OFTEN)
     listener = open_to_clients(pair)
     assert upstream(pair)["url"] == f"tcp://127.0.0.1:{port}" and upstream(pair)["database"] == scheme
 
     with frozen(server), socket.create_connection(("127.0.0.1", listener)):
-        wait_for(lambda: "does not answer the health check" in upstream(pair)["problem"], "the problem", pause=0.2)
-        wait_for(lambda: ("instance_failing", "db") in findings(pair.provider), "the finding", pause=0.2)
+        wait_for(lambda: "does not answer the health check" in upstream(pair)["problem"], "the problem", interval=0.2)
+        wait_for(lambda: ("instance_failing", "db") in findings(pair.provider), "the finding", interval=0.2)
         assert "tcp://" not in pair.provider.get("/health?stats")[1], "that would hide the hang"
-    wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", pause=0.2)
+    wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", interval=0.2)
 
 
 @pytest.mark.smoke
@@ -138,19 +138,19 @@ def test_new_connections_avoid_a_frozen_instance_and_open_ones_stay(pair, stack)
 
     def connect():
         once = Retry(NoBackoff(), 0)
-        return stack.enter_context(redis.Redis(port=listener, password="tea", socket_timeout=PATIENCE, retry=once))
+        return stack.enter_context(redis.Redis(port=listener, password="tea", socket_timeout=TIMEOUT, retry=once))
 
     def port_of(client):
         return client.info("server")["tcp_port"]
 
-    kept = connect()
-    connection = kept.client_id()
+    existing = connect()
+    connection = existing.client_id()
     register(pair, "redis", ports[1], OFTEN, "--instance=b")
     with frozen(first):
-        wait_for(lambda: not upstream(pair)["healthy"], "a is unhealthy", pause=0.2)
+        wait_for(lambda: not upstream(pair)["healthy"], "a is unhealthy", interval=0.2)
         assert {port_of(connect()) for _ in range(6)} == {ports[1]}
-    wait_for(lambda: port_of(connect()) == ports[0], "a gets connections again", pause=0.2)
-    assert kept.client_id() == connection
+    wait_for(lambda: port_of(connect()) == ports[0], "a gets connections again", interval=0.2)
+    assert existing.client_id() == connection
 
 
 @pytest.mark.parametrize("scheme", ["postgres", "mysql"])
@@ -181,21 +181,21 @@ def test_a_working_pool_hides_neither_a_hung_postmaster_nor_a_smart_shutdown(pai
     login = {"host": "127.0.0.1", "port": open_to_clients(pair), "user": "shop", "dbname": "postgres"}
     session = stack.enter_context(psycopg.connect(**login, autocommit=True))
 
-    def has_problem(words):
-        return session.execute("select 1").fetchone() and words in upstream(pair)["problem"]
+    def has_problem(text):
+        return session.execute("select 1").fetchone() and text in upstream(pair)["problem"]
 
     os.kill(server.pid, signal.SIGSTOP)
     stack.callback(os.kill, server.pid, signal.SIGCONT)
     with socket.create_connection(("127.0.0.1", login["port"])):
-        wait_for(lambda: has_problem("does not answer"), "the hang is noticed", pause=0.1)
+        wait_for(lambda: has_problem("does not answer"), "the hang is noticed", interval=0.1)
     os.kill(server.pid, signal.SIGCONT)
-    wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", pause=0.2)
+    wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", interval=0.2)
 
     os.kill(server.pid, signal.SIGTERM)
     server.await_output("smart shutdown")
     with pytest.raises(psycopg.OperationalError):
         psycopg.connect(**login)
-    wait_for(lambda: has_problem("shutting down"), "the shutdown is noticed", pause=0.1)
+    wait_for(lambda: has_problem("shutting down"), "the shutdown is noticed", interval=0.1)
 
 
 @pytest.mark.heavy
@@ -241,10 +241,10 @@ def test_a_deploy_refuses_no_client_while_redis_loads(pair, stack):
     stack.callback(done.set)
     restart = "curl", "-fsS", f"http://127.0.0.1:{serve_http(stack, restart_redis)}/"
     deploy = [*pair.cluster.as_admin(pair.provider.address), "services", "deploy", "db", "--min-healthy=1s", "--"]
-    said = subprocess.run([*deploy, *restart], capture_output=True, text=True, timeout=90)
+    output = subprocess.run([*deploy, *restart], capture_output=True, text=True, timeout=90)
     done.set()
     clients.result()
-    assert said.returncode == 0 and "only health check" not in said.stderr, said.stderr
+    assert output.returncode == 0 and "only health check" not in output.stderr, output.stderr
 
 
 def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pair, stack):
@@ -258,11 +258,11 @@ def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pai
     session = stack.enter_context(psycopg.connect(host="127.0.0.1", port=listener, user="shop", dbname="postgres"))
     missed = 'p2p_upstream_check_failures_total{service="db",reason="timeout"}'
     with frozen(server), socket.create_connection(("127.0.0.1", listener)):
-        wait_for(lambda: pair.provider.metric(missed) >= 5, "five checks time out", pause=0.2)
+        wait_for(lambda: pair.provider.metric(missed) >= 5, "five checks time out", interval=0.2)
     assert session.execute("select 1").fetchone() == (1,)
 
     status = 503
-    wait_for(lambda: "HTTP 503" in upstream(pair)["problem"], "it is a standby", pause=0.2)
+    wait_for(lambda: "HTTP 503" in upstream(pair)["problem"], "it is a standby", interval=0.2)
     with pytest.raises(psycopg.OperationalError):
         session.execute("select pg_sleep(10)")
 
@@ -270,20 +270,20 @@ def test_a_health_url_decides_who_is_primary_and_a_hang_closes_no_connection(pai
 @pytest.mark.parametrize(("status", "may_stand_by"), [(401, False), (403, False), (503, True)])
 def test_a_health_url_that_wants_a_login_is_no_standbys(pair, stack, status, may_stand_by):
     server = serve_http(stack, lambda request: request.respond(status))
-    said = register(pair, "http", server, "--protocol=http", "--health-url=/up")
-    assert f"HTTP {status}" in said and ("--standby" in said) == may_stand_by
+    output = register(pair, "http", server, "--protocol=http", "--health-url=/up")
+    assert f"HTTP {status}" in output and ("--standby" in output) == may_stand_by
 
 
 @pytest.mark.namespaces
-def test_register_tells_that_a_server_refuses_the_hosts_address(programs, hosts):
+def test_register_reports_that_a_server_refuses_the_hosts_address(programs, hosts):
     (db,) = hosts("db-1")
     db.start("redis", "redis-server --bind 127.0.0.1 --save ''", "dba", ready="Ready to accept")
-    said = db.attempt("p2pctl services register cache --upstream tcp://127.0.0.1:6379").stderr
-    assert "--upstream redis://127.0.0.1:6379" in said
-    said = db.attempt("p2pctl services register cache --upstream redis://127.0.0.1").stderr
-    assert "protected mode" in said and "set requirepass" in said
-    said = db.attempt("p2pctl services register orders --upstream postgres://127.0.0.1").stderr
-    assert "host all all samehost scram-sha-256" in said
+    output = db.attempt("p2pctl services register cache --upstream tcp://127.0.0.1:6379").stderr
+    assert "--upstream redis://127.0.0.1:6379" in output
+    output = db.attempt("p2pctl services register cache --upstream redis://127.0.0.1").stderr
+    assert "protected mode" in output and "set requirepass" in output
+    output = db.attempt("p2pctl services register orders --upstream postgres://127.0.0.1").stderr
+    assert "host all all samehost scram-sha-256" in output
     refused = db.attempt("p2pctl services register orders --upstream postgres://shop:green-tea@127.0.0.1/shop")
     assert refused.returncode == 2 and "no user" in refused.stderr and "green-tea" not in refused.stderr
 

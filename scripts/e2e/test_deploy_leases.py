@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.nodes import Cluster, await_alive
-from harness.process import PATIENCE, Process, wait_for
+from harness.process import TIMEOUT, Process, wait_for
 
 from .support.fleet import POLICY, Fleet
 
@@ -40,12 +40,12 @@ def hold_at_a(fleet: Fleet, *flags: str, at: str = "c") -> Process:
 
 
 def exits(code: int, deploy: Process) -> str:
-    assert deploy.child.wait(2 * PATIENCE) == code, deploy.output()
+    assert deploy.child.wait(2 * TIMEOUT) == code, deploy.output()
     return deploy.output()
 
 
 def call(fleet: Fleet) -> int:
-    with closing(HTTPConnection("127.0.0.1", fleet.port, timeout=PATIENCE)) as connection:
+    with closing(HTTPConnection("127.0.0.1", fleet.port, timeout=TIMEOUT)) as connection:
         connection.request("GET", "/")
         return connection.getresponse().status
 
@@ -55,7 +55,7 @@ def test_calls_return_after_a_deploy_is_killed(new_cluster: NewCluster, stack: E
     deploy = hold_at_a(fleet, "api", "--all", "--allow-outage")
     assert call(fleet) == 503
     deploy.stop(signal.SIGKILL)
-    wait_for(lambda: call(fleet) == 200, "calls return", patience=20, pause=0.2)
+    wait_for(lambda: call(fleet) == 200, "calls return", timeout=20, interval=0.2)
 
 
 def test_an_instance_that_is_disabled_during_the_command_stays_so(fleet: Fleet) -> None:
@@ -70,9 +70,9 @@ def test_an_instance_that_is_disabled_during_the_command_stays_so(fleet: Fleet) 
 def test_deploys_on_two_hosts_at_once_take_turns(fleet: Fleet) -> None:
     finish = fleet.load()
     deploys = [fleet.cluster.run(f"deploy-{host}", fleet.line("api", at=host)) for host in "ab"]
-    said = "".join(exits(0, deploy) for deploy in deploys)
+    output = "".join(exits(0, deploy) for deploy in deploys)
     finish()
-    assert sorted(fleet.restarted) == ["a", "b"] and "waiting for the deploy at" in said
+    assert sorted(fleet.restarted) == ["a", "b"] and "waiting for the deploy at" in output
 
 
 def test_a_waiting_deploy_stops_if_the_first_fails_its_watch(fleet: Fleet) -> None:
@@ -80,7 +80,7 @@ def test_a_waiting_deploy_stops_if_the_first_fails_its_watch(fleet: Fleet) -> No
     second = fleet.cluster.run("second", fleet.line("api", at="b")).await_output("waiting for the deploy at a")
     fleet.failing.add("a")
     end_command("a")
-    wait_for(lambda: call(fleet) and first.child.poll() is not None, "the verdict", 3 * PATIENCE)
+    wait_for(lambda: call(fleet) and first.child.poll() is not None, "the verdict", 3 * TIMEOUT)
     assert "a stays drained" in exits(1, first)
     assert "the deploy at a, for which this one has waited, has failed" in exits(1, second)
     assert not fleet.restarted
@@ -140,7 +140,7 @@ def test_a_drain_outlasts_a_restart_of_its_node_and_the_deploy_waits_for_that(fl
     fleet.nodes["a"].stop()
     end_command("a")
     # Longer than a lease lasts.
-    deploy.await_output("still waiting until it is healthy", times=2, patience=2 * PATIENCE)
+    deploy.await_output("still waiting until it is healthy", times=2, timeout=2 * TIMEOUT)
     start()
     assert "the lease had ended" not in exits(0, deploy)
     fleet.awaits("a,b")
@@ -183,8 +183,8 @@ def test_a_command_timeout_ends_a_grandchild(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("flags", [["--dry-run"], []], ids=["dry-run", "real"])
 def test_a_missing_program_is_refused_before_anything_changes(fleet: Fleet, flags: list[str]) -> None:
-    said = fleet.deploy(1, "api", "--all", *flags, command=["no-such-program", "{node}"])
-    assert "cannot run no-such-program" in said and "draining" not in said
+    output = fleet.deploy(1, "api", "--all", *flags, command=["no-such-program", "{node}"])
+    assert "cannot run no-such-program" in output and "draining" not in output
 
 
 def test_the_plan_has_the_real_wait_and_the_report_the_failed_calls(new_cluster: NewCluster, stack: ExitStack) -> None:
@@ -194,6 +194,6 @@ def test_the_plan_has_the_real_wait_and_the_report_the_failed_calls(new_cluster:
     with ThreadPoolExecutor(3) as pool:
         assert min(pool.map(call, [fleet] * 3)) >= 500
     end_command("a")
-    said = exits(0, deploy)
-    assert "While a restarts, its calls wait for at most 2s" in said
-    assert "3 calls found no instance" in said and '"unserved_calls": 3' in said
+    output = exits(0, deploy)
+    assert "While a restarts, its calls wait for at most 2s" in output
+    assert "3 calls found no instance" in output and '"unserved_calls": 3' in output

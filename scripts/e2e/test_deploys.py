@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import PATIENCE, wait_for
+from harness.process import TIMEOUT, wait_for
 
 from .support.fleet import POLICY, Fleet
 
@@ -30,16 +30,16 @@ def test_no_call_fails_with_a_good_release_a_leftover_drain_or_a_broken_release(
     fleet.deploy(0)
     assert fleet.restarted == ["b", "a", "d"]
     fleet.is_broken = True
-    said = fleet.deploy(8, "api", "--all", "--wait=2s")
-    assert "HTTP 503" in said and "Deployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in said
+    output = fleet.deploy(8, "api", "--all", "--wait=2s")
+    assert "HTTP 503" in output and "Deployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in output
     finish()
 
 
 def test_the_last_instance_is_drained_only_if_its_calls_wait_or_may_fail(fleet):
     fleet.services("b", "drain", "api")
     fleet.awaits("a,b(draining)")
-    said = fleet.deploy(1, "api", at="a")
-    assert "without a, api would have no healthy instance" in said and "--allow-outage" in said
+    output = fleet.deploy(1, "api", at="a")
+    assert "without a, api would have no healthy instance" in output and "--allow-outage" in output
     assert not fleet.restarted and "a,b(draining)" in fleet.services("a", "list")
     fleet.deploy(0, "api", "--allow-outage", at="a")
 
@@ -76,7 +76,7 @@ def test_all_names_the_hosts_that_it_leaves_out(new_cluster, stack):
     fleet.cluster.apply(POLICY + "providers: [{services: [api], nodes: [a, b, d, f]}]")
     report = json.loads(fleet.deploy(0, "api", "--all", "-ojson", command=["echo", "{node}"]).partition("\n}")[0] + "}")
     assert report["restarted"] == ["a", "b", "f"]
-    assert {it["node_id"]: it["reason"] for it in report["left_out"]} == {"d": "disabled", "e": "excluded"}
+    assert {entry["node_id"]: entry["reason"] for entry in report["left_out"]} == {"d": "disabled", "e": "excluded"}
     assert "a/old(disabled)" in fleet.services("a", "list")
 
     fleet.nodes["f"].stop()
@@ -106,9 +106,9 @@ def test_a_release_that_crashes_after_its_first_check_stops_the_deploy(new_clust
     crash = f"curl -sS http://127.0.0.1:{fleet.ports['a']}/restart/a"
     crash_at_b = f"test {{node}} != b || {{ {crash}; until {listing} | grep not_serving; do sleep 0.2; done; }}"
     fleet.is_broken = True
-    said = fleet.deploy(1, command=["sh", "-c", crash_at_b])
-    assert "a was healthy after its restart, but serves no longer" in said
-    assert "Deployed: b\nFailed or interrupted: a\nUntouched: d" in said
+    output = fleet.deploy(1, command=["sh", "-c", crash_at_b])
+    assert "a was healthy after its restart, but serves no longer" in output
+    assert "Deployed: b\nFailed or interrupted: a\nUntouched: d" in output
 
 
 def test_a_restart_that_outlasts_the_queue_timeout_gets_a_warning(new_cluster, stack):
@@ -120,30 +120,30 @@ def test_a_restart_that_outlasts_the_queue_timeout_gets_a_warning(new_cluster, s
 
 
 def test_a_command_that_fails_leaves_its_host_enabled_for_a_rollback(fleet):
-    said = fleet.deploy(1, command=["false", "{node}"])
-    assert "no longer drains a." in said and "\nUntouched: b\n" in said and "To roll back" in said
+    output = fleet.deploy(1, command=["false", "{node}"])
+    assert "no longer drains a." in output and "\nUntouched: b\n" in output and "To roll back" in output
     assert "restarted a, b" in fleet.deploy(0)
 
 
 def test_a_command_that_hangs_is_reported_and_stopped(fleet):
-    said = fleet.deploy(8, "api", "--all", "--command-timeout=11s", command=["env", "N={node}", "sleep", "600"])
-    assert "a: still running the command" in said and "stopped after 11s (--command-timeout)" in said
-    assert "Failed or interrupted: a\n" in said
+    output = fleet.deploy(8, "api", "--all", "--command-timeout=11s", command=["env", "N={node}", "sleep", "600"])
+    assert "a: still running the command" in output and "stopped after 11s (--command-timeout)" in output
+    assert "Failed or interrupted: a\n" in output
     fleet.awaits("a,b")
 
 
 def test_under_nohup_a_deploy_and_its_command_ignore_sighup(fleet):
     line = fleet.line("api", "--node=a", command=["sh", "-c", "kill -HUP $PPID $$; sleep 0.5"])
-    assert subprocess.check_output(["nohup", *line], text=True, timeout=PATIENCE) == "restarted a\n"
+    assert subprocess.check_output(["nohup", *line], text=True, timeout=TIMEOUT) == "restarted a\n"
 
 
 def test_a_dry_run_prints_the_plan_and_changes_nothing(fleet):
     upstream = f"--upstream=http://127.0.0.1:{fleet.ports['b']}"
     fleet.services("b", "register", "api", upstream, "--protocol=http", "--yes")
     fleet.services("b", "drain", "api", "--wait=0")
-    said = fleet.deploy(0, "api", "--all", "--dry-run")
-    assert "Plan:\n  1. b: api (not serving, or its calls fail)\n  2. a: api\n" in said
-    assert "on b, an open port is the only health check" in said and "would restart b, a" in said
+    output = fleet.deploy(0, "api", "--all", "--dry-run")
+    assert "Plan:\n  1. b: api (not serving, or its calls fail)\n  2. a: api\n" in output
+    assert "on b, an open port is the only health check" in output and "would restart b, a" in output
     assert "without a," in fleet.deploy(1, "api", "--node=a", "--dry-run")
     assert not fleet.restarted and "a,b(draining)" in fleet.services("c", "list")
 
@@ -154,7 +154,7 @@ def test_every_host_gets_the_same_input(fleet):
     Path("input").write_bytes(b"read before" + data)
     with open("input", "rb", buffering=0) as file:
         file.seek(len("read before"))
-        subprocess.run(line, stdin=file, check=True, timeout=PATIENCE)
+        subprocess.run(line, stdin=file, check=True, timeout=TIMEOUT)
     assert [Path(f"{host}.in").read_bytes() for host in "ab"] == [data] * 2
 
     # Neither of these ends while the deploy runs.
@@ -164,11 +164,11 @@ def test_every_host_gets_the_same_input(fleet):
             deploy = subprocess.Popen(line, stdin=source)
             sink.write(data)
             sink.flush()
-            assert deploy.wait(PATIENCE) == 0
+            assert deploy.wait(TIMEOUT) == 0
         assert [Path(f"{host}.in").read_bytes() for host in "ab"] == [data] * 2
 
 
-def test_a_pipe_is_left_alone_unless_the_command_reads_it_and_is_kept_within_a_limit(fleet):
+def test_a_pipe_is_read_only_if_the_command_reads_it_and_is_buffered_within_a_limit(fleet):
     def piped(source, command):
         script = f"{source} | {{ {shlex.join(fleet.line(command=['sh', '-c', command]))}; cat; }} 2>&1"
         return subprocess.check_output(script, shell=True, text=True, timeout=90)
@@ -178,9 +178,9 @@ def test_a_pipe_is_left_alone_unless_the_command_reads_it_and_is_kept_within_a_l
     line = shlex.join(fleet.line(command=["true", "{node}"]))
     loop = f"seq 5 | while read number; do {line} >/dev/null; echo $number; done"
     assert subprocess.check_output(loop, shell=True, text=True, timeout=90).split() == list("12345")
-    said = piped("head -c 65M /dev/zero", "wc -c # {node}")
-    assert str(65 << 20) in said and "more than 64 MiB" in said
-    assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in said
+    output = piped("head -c 65M /dev/zero", "wc -c # {node}")
+    assert str(65 << 20) in output and "more than 64 MiB" in output
+    assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in output
 
 
 def test_no_host_is_drained_with_a_token_that_is_about_to_expire(fleet):
@@ -221,15 +221,15 @@ def test_a_signal_ends_the_command_and_enables_its_host(fleet, how):
     deploy = subprocess.Popen(line, stderr=subprocess.PIPE, text=True)
     pid = wait_for(lambda: Path("pid").exists() and Path("pid").read_text().strip(), "the command runs")
     deploy.send_signal(how)
-    assert "no longer drains a." in deploy.communicate(timeout=PATIENCE)[1] and deploy.returncode == 1
+    assert "no longer drains a." in deploy.communicate(timeout=TIMEOUT)[1] and deploy.returncode == 1
     assert not Path("/proc", pid).exists()
     fleet.awaits("a,b")
 
 
 def test_a_deploy_waits_for_a_service_that_was_deregistered(fleet):
     deregister = [*fleet.cluster.as_admin(fleet.nodes["a"].address), "services", "deregister", "api", "--yes"]
-    said = fleet.deploy(8, "api", "--all", "--wait=2s", command=["env", "HOST={node}", *deregister])
-    assert "on a, it is not back after 2s" in said and "Failed or interrupted: a\nUntouched: b" in said
+    output = fleet.deploy(8, "api", "--all", "--wait=2s", command=["env", "HOST={node}", *deregister])
+    assert "on a, it is not back after 2s" in output and "Failed or interrupted: a\nUntouched: b" in output
 
 
 def test_a_deployer_needs_only_its_token_which_its_command_never_sees(new_cluster, stack):
@@ -237,14 +237,14 @@ def test_a_deployer_needs_only_its_token_which_its_command_never_sees(new_cluste
     token = fleet.cluster.p2pctl("token", "issue", "--subject=ci", "--deploy=api")
     line = ["p2pctl", f"--endpoint={fleet.nodes['c'].address}", "--ca=certs/ca_cert.pem", "services", "deploy", "api"]
     command = ["--all", "--", sys.executable, "-c", "import os; print(os.environ)", "{node}"]
-    shown = subprocess.check_output([*line, *command], env=os.environ | {"P2PCTL_TOKEN": token}, text=True)
-    assert shown.count("PATH") >= 2 and token not in shown and "restarted a, b" in shown
+    output = subprocess.check_output([*line, *command], env=os.environ | {"P2PCTL_TOKEN": token}, text=True)
+    assert output.count("PATH") >= 2 and token not in output and "restarted a, b" in output
 
 
 def test_a_slow_download_is_named_and_does_not_stop_a_deploy(new_cluster, stack):
     fleet = Fleet(new_cluster, stack, "a")
     fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 20s}]')
-    client = stack.enter_context(socket.create_connection(("127.0.0.1", fleet.port), PATIENCE))
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", fleet.port), TIMEOUT))
     client.sendall(b"GET /download HTTP/1.1\r\nhost: localhost\r\n\r\n")
     assert client.recv(12) == b"HTTP/1.1 200"
     assert "api still has 1 call in flight" in fleet.deploy(0, "api", "--all", "--drain-wait=1s")
@@ -266,7 +266,7 @@ def test_either_releases_p2pctl_deploys_hosts_of_both_releases(new_cluster, stac
     fleet.awaits("a,b")
     finish = fleet.load()
     for folder in binaries, released_binaries:
-        subprocess.run([folder / "p2pctl", *fleet.line()[1:]], check=True, timeout=PATIENCE)
+        subprocess.run([folder / "p2pctl", *fleet.line()[1:]], check=True, timeout=TIMEOUT)
     finish()
     assert fleet.restarted == ["a", "b", "a", "b"]
 
@@ -274,7 +274,7 @@ def test_either_releases_p2pctl_deploys_hosts_of_both_releases(new_cluster, stac
 def test_a_drain_of_half_an_hour_is_a_warning_also_after_a_restart(fleet):
     def findings():
         items = json.loads(fleet.cluster.attempt("doctor", "-ojson").stdout)["items"]
-        return [it for it in items if it["check"] == "instance_drained"]
+        return [item for item in items if item["check"] == "instance_drained"]
 
     fleet.services("b", "drain", "api")
     assert not findings() and fleet.cluster.attempt("cluster", "status").returncode == 0
@@ -286,7 +286,7 @@ def test_a_drain_of_half_an_hour_is_a_warning_also_after_a_restart(fleet):
     fleet.nodes["b"] = fleet.cluster.start("b", port=fleet.nodes["b"].port).await_ready()
     fleet.services("b", "drain", "api", "--wait=0")
 
-    [finding] = wait_for(findings, "the finding", pause=0.5)
+    [finding] = wait_for(findings, "the finding", interval=0.5)
     assert (finding["what"], finding["severity"]) == ("the instance b has been drained for 31 minutes", "warning")
     assert fleet.cluster.attempt("cluster", "status").returncode == 6
     assert "31m ago" in fleet.services("b", "list")

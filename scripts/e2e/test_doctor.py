@@ -21,7 +21,9 @@ def site(new_cluster):
 
 
 def checks(done):
-    return sorted((it["subject"], it["check"]) for it in json.loads(done.stdout)["items"] if it["subject"] != "c")
+    return sorted(
+        (item["subject"], item["check"]) for item in json.loads(done.stdout)["items"] if item["subject"] != "c"
+    )
 
 
 def test_doctor_examines_outbound_only_nodes_with_a_token_and_otherwise_names_them(site):
@@ -62,11 +64,11 @@ def test_doctor_blames_no_list_of_coordinators_for_one_that_is_down(new_cluster)
     assert ("w", "coordinator_addresses") not in checks(cluster.attempt("doctor", "-ojson", at=second.address))
 
 
-def test_status_says_that_a_deployer_sees_no_services(site):
+def test_status_explains_that_a_deployer_sees_no_services(site):
     cluster = site.cluster
     token = issue(cluster, "--deploy=api")
-    shown = with_token(cluster, token, "cluster status").stdout
-    assert "members are healthy" in shown and "services were not examined: that takes a token with --view" in shown
+    output = with_token(cluster, token, "cluster status").stdout
+    assert "members are healthy" in output and "services were not examined: that takes a token with --view" in output
     assert json.loads(with_token(cluster, token, "cluster status -ojson").stdout)["services_examined"] is False
     assert json.loads(cluster.p2pctl("cluster", "status", "-ojson"))["services_examined"] is True
 
@@ -99,13 +101,13 @@ def test_a_node_that_is_cut_off_blames_nobody_else(add_host):
         add_host(name, first)
     first.run("ip route add blackhole 0.0.0.0/0")
     first.run(f"ip route flush to match {first.address} scope link")
-    wait_for(lambda: first.members()["w-1"]["state"] == "down", "w-1 seems down", 60, pause=0.5)
+    wait_for(lambda: first.members()["w-1"]["state"] == "down", "w-1 seems down", 60, interval=0.5)
     assert doctor_checks(first)[0] == "cut_off"
     assert "forget" not in first.attempt("p2pctl doctor").stdout
 
 
 @pytest.mark.namespaces
-def test_the_package_is_told_from_an_installation_by_hand(add_host):
+def test_the_package_is_distinguished_from_a_manual_installation(add_host):
     host = add_host("c-1")
     for folder in "/usr/bin", "/lib/systemd", "/usr/local/bin":
         layer = f"/run/layer{folder.replace('/', '-')}"
@@ -119,7 +121,7 @@ def test_the_package_is_told_from_an_installation_by_hand(add_host):
     assert "installation" not in doctor_checks(host)
 
 
-def test_doctor_says_when_its_list_is_cut(new_cluster):
+def test_doctor_reports_that_its_list_is_truncated(new_cluster):
     names = ["entry", "second", "third"]
     cluster = new_cluster(*names)
     [closed] = free_ports(1)
@@ -132,21 +134,21 @@ def test_doctor_says_when_its_list_is_cut(new_cluster):
 def test_doctor_reports_a_join_token_until_its_advice_is_followed(site):
     site.cluster.p2pctl("cluster", "join-token", "create", "--node=web-*", "--uses=100", "--ttl=10d")
 
-    def found(*flags):
+    def expiry_findings(*flags):
         items = json.loads(site.cluster.attempt("doctor", "-ojson", *flags).stdout)["items"]
         return [item for item in items if item["check"] == "join_token_expiry"]
 
-    assert found() == found("--expires-within=9d") == []
-    [finding] = found("--expires-within=14d")
+    assert expiry_findings() == expiry_findings("--expires-within=9d") == []
+    [finding] = expiry_findings("--expires-within=14d")
     command = finding["fix"].split("`")[1].replace("p2pctl", " ".join(site.cluster.as_admin()))
     assert subprocess.call(command, shell=True, timeout=90) == 0
-    assert found("--expires-within=14d") == []
+    assert expiry_findings("--expires-within=14d") == []
 
 
 def test_doctor_examines_a_node_at_an_address_that_its_certificate_lacks(new_cluster):
     cluster = new_cluster("c", "moved")
     first = cluster.start("c")
     cluster.start("moved", settings={"bind_address": "127.0.0.2", "advertise_addresses": []})
-    wait_for(lambda: first.ready() and first.states().get("moved") == "alive", "it joins", pause=0.2)
+    wait_for(lambda: first.ready() and first.states().get("moved") == "alive", "it joins", interval=0.2)
     items = json.loads(cluster.attempt("doctor", "-ojson", at=first.address).stdout)["items"]
-    assert [it for it in items if it["check"] not in ("open_files", "ca_backup")] == []
+    assert [item for item in items if item["check"] not in ("open_files", "ca_backup")] == []

@@ -17,7 +17,7 @@ def test_doctor_advises_to_enable_a_drained_server_that_is_down(pair):
     pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}", "--lease=1d")
     pair.services("drain", "cache", "--wait=0")
     advice = "`p2pctl services enable cache --instance default` at provider"
-    wait_for(lambda: advice in pair.cluster.attempt("doctor", "-ojson").stdout, "the advice", pause=0.5)
+    wait_for(lambda: advice in pair.cluster.attempt("doctor", "-ojson").stdout, "the advice", interval=0.5)
 
 
 @pytest.mark.parametrize("is_drained", [True, False])
@@ -81,6 +81,6 @@ def test_a_drain_beside_an_instance_of_another_subset_fails_no_upload(new_cluste
     wait_for(lambda: post_once(shop.api["web"])[0] == 200, "blue serves")
     connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(4)]
     # Too large to be sent again.
-    with load([partial(post, it, body=bytes(400_000)) for it in connections], pause=0):
+    with load([partial(post, connection, body=bytes(400_000)) for connection in connections], interval=0):
         for verb in ["drain", "enable"] * 10:
             shop.p2pctl("app", "services", verb, "api", "--instance=blue")

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from harness.process import PATIENCE, free_ports
+from harness.process import TIMEOUT, free_ports
 
 from .support.findings import await_findings
 
@@ -17,7 +17,7 @@ def test_a_closed_pipe_keeps_the_exit_code_and_ends_a_watch(pair):
         reader, writer = os.pipe()
         os.close(reader)
         with open(writer) as pipe:
-            return subprocess.run([*pair.cluster.as_admin(), *arguments], stdout=pipe, timeout=PATIENCE).returncode
+            return subprocess.run([*pair.cluster.as_admin(), *arguments], stdout=pipe, timeout=TIMEOUT).returncode
 
     assert code_into_closed_pipe("cluster", "nodes", "--watch") == 0
     assert code_into_closed_pipe("cluster", "events", "--follow") == 0
@@ -34,5 +34,5 @@ def test_a_stopped_server_is_one_finding_and_the_exit_code_follows_the_verdict(p
     status = pair.cluster.attempt("cluster", "status")
     assert (status.returncode, "degraded" in status.stdout) == (6, True)
     findings = json.loads(pair.cluster.attempt("doctor", "-ojson").stdout)["items"]
-    assert [it["check"] for it in findings if it["subject"] == "db.cache"] == ["no_provider"]
+    assert [finding["check"] for finding in findings if finding["subject"] == "db.cache"] == ["no_provider"]
     assert json.loads(pair.entry.get("/health")[1])["status"] == "healthy"

@@ -58,7 +58,7 @@ for (let i = 0; i < 8; i++) loop();
 """
 
 
-@pytest.fixture(params=["python", *(pytest.param(it, marks=pytest.mark.heavy) for it in ("go", "js"))])
+@pytest.fixture(params=["python", *(pytest.param(language, marks=pytest.mark.heavy) for language in ("go", "js"))])
 def client(request, tmp_path, stack):
     """The command of a client that trusts public.pem in `tmp_path`. Fixtures can still reach the network."""
     language = request.param
@@ -83,13 +83,13 @@ def serve_prices(stack):
     """Returns its port, and a list that gets the entry node of each call."""
     entered = []
 
-    def ask(_request, context):
+    def respond(_request, context):
         entered.append(dict(context.invocation_metadata())["p2p-entry-node"])
         # Calls are in flight whenever a node stops.
         time.sleep(0.02)
         return b""
 
-    return serve_grpc(stack, {"shop.Prices/Ask": ask}, workers=10), entered
+    return serve_grpc(stack, {"shop.Prices/Ask": respond}, workers=10), entered
 
 
 def start_cluster(new_cluster, tmp_path, stack):
@@ -148,11 +148,11 @@ def test_the_python_examples_outlast_a_fault(client, fault, new_cluster, tmp_pat
     example = {"grpc": grpc, "json": json, "token": os.environ["TOKEN"]}
     plain, with_checks = re.findall("```python\n(.*?)```", PAGE, re.DOTALL)
     exec(plain if fault == "vanishes" else plain + with_checks, example)
-    ask = partial(example["channel"].unary_unary("/shop.Prices/Ask").future, b"")
-    wait_for(lambda: not ask(timeout=5).exception() and set(entered) == set(ENTRIES), "both nodes are used")
+    start_call = partial(example["channel"].unary_unary("/shop.Prices/Ask").future, b"")
+    wait_for(lambda: not start_call(timeout=5).exception() and set(entered) == set(ENTRIES), "both nodes are used")
     if fault == "deploy":
         cluster.p2pctl("services", "drain", "shop.Prices")
-        call = ask()
+        call = start_call()
         cluster.p2pctl("services", "enable", "shop.Prices")
         assert call.result() == b""
         return
@@ -160,4 +160,4 @@ def test_the_python_examples_outlast_a_fault(client, fault, new_cluster, tmp_pat
         lost.child.send_signal(signal.SIGSTOP)
     else:
         cluster.p2pctl("cluster", "evict", lost.name, "--yes")
-    wait_for(lambda: not any(ask(timeout=2).exception() for _ in range(6)), "the other node gets all calls", 40)
+    wait_for(lambda: not any(start_call(timeout=2).exception() for _ in range(6)), "the other node gets all calls", 40)

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 import pytest
 
 from harness.nodes import await_alive
-from harness.process import PATIENCE, ROOT, run, wait_for
+from harness.process import ROOT, TIMEOUT, run, wait_for
 from harness.released import TARGET
 
 from .support.echo_client import serves
@@ -47,8 +47,8 @@ def test_a_denied_workload_is_a_finding_until_its_advice_is_followed(pair, datab
     port = pair.listen("db", "--workload=cron")
     assert serves(database) and not any(serves(port) for _ in range(3))
     await_findings(pair.entry, ("workload_denied", "db"), ("listener_refuses", "entry"))
-    what, fix = fix_of(pair.cluster, "workload_denied")
-    assert "workload:cron" in what
+    description, fix = fix_of(pair.cluster, "workload_denied")
+    assert "workload:cron" in description
     pair.cluster.p2pctl(*shlex.split(fix.split("`")[1])[1:])
     assert serves(port)
     await_findings(pair.entry)
@@ -75,7 +75,7 @@ def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
         return findings(pair.entry)
 
     hung = {("service_hung", "checked"), ("service_hung", "plain")}
-    wait_for(lambda: give_up() >= hung, "both hangs are findings", 2 * PATIENCE)
+    wait_for(lambda: give_up() >= hung, "both hangs are findings", 2 * TIMEOUT)
     assert [give_up() for _ in range(3)] == [hung] * 3
     assert [get(port, "/") for port in ports[:2]] == [204, 204]
     assert findings(pair.entry) == set()
@@ -94,7 +94,7 @@ def test_a_listener_that_drops_data_is_a_finding(pair, stack):
         pair.entry.child.send_signal(signal.SIGCONT)
         return ("listener_drops_data", "entry") in findings(pair.provider)
 
-    wait_for(write_and_close, "the drop is reported", pause=1)
+    wait_for(write_and_close, "the drop is reported", interval=1)
 
 
 def test_a_stream_that_stays_open_ends_a_failure(pair, stack):
@@ -102,7 +102,7 @@ def test_a_stream_that_stays_open_ends_a_failure(pair, stack):
     assert [get(port, "/broken") for _ in range(3)] == [500] * 3
     await_findings(pair.provider, ("service_failing", "api"))
     with closing(open_events(port)):
-        wait_for(lambda: not findings(pair.provider), "it is over before the failures are forgotten", 40, pause=1)
+        wait_for(lambda: not findings(pair.provider), "it is over before the failures are forgotten", 40, interval=1)
 
 
 def test_a_node_that_reaches_nobody_blames_no_service(new_cluster, stack):

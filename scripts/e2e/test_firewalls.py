@@ -22,21 +22,23 @@ def doctor(cluster):
 def test_closed_ports_are_findings_about_their_own_nodes(new_cluster):
     def findings():
         stats = json.loads(coordinator.get("/health?stats")[1])["stats"]
-        return {(it["check"], it["subject"]) for it in stats["findings"]}
+        return {(finding["check"], finding["subject"]) for finding in stats["findings"]}
 
     cluster, ports = new_cluster("c", "v", "w"), free_ports(2)
     coordinator = cluster.start("c").await_ready()
     drop(*(f"tcp dport {port}" for port in ports))
     workers = [cluster.start(name, port=port) for name, port in zip("vw", ports, strict=True)]
-    wait_for(lambda: findings() == {("node_unreachable", name) for name in "vw"}, "both findings", pause=1)
+    wait_for(lambda: findings() == {("node_unreachable", name) for name in "vw"}, "both findings", interval=1)
     assert cluster.attempt("cluster", "status").returncode == 6
     gauge = '{kind="node_unreachable",service=""}'
-    wait_for(lambda: coordinator.metric("p2p_findings", gauge) == 2, "the metric", pause=1)
-    found = [it for it in doctor(cluster) if it["check"] != "ca_backup"]
-    assert [it["subject"] for it in found] == ["v", "w"] and all("open the port" in it["fix"] for it in found)
+    wait_for(lambda: coordinator.metric("p2p_findings", gauge) == 2, "the metric", interval=1)
+    reported = [finding for finding in doctor(cluster) if finding["check"] != "ca_backup"]
+    assert [finding["subject"] for finding in reported] == ["v", "w"] and all(
+        "open the port" in finding["fix"] for finding in reported
+    )
     workers[0].await_output("other nodes cannot connect to this one")
     repair()
-    wait_for(lambda: "node_unreachable" not in str(findings()), "the findings end", pause=1)
+    wait_for(lambda: "node_unreachable" not in str(findings()), "the findings end", interval=1)
 
 
 @pytest.mark.smoke
@@ -44,9 +46,9 @@ def test_doctor_finds_a_firewall_that_lets_open_connections_pass(new_cluster):
     cluster = new_cluster("c", "w")
     nodes = [cluster.start(name).await_ready() for name in "cw"]
     await_alive(nodes)
-    assert not [it for it in doctor(cluster) if it["subject"] == "w"]
+    assert not [finding for finding in doctor(cluster) if finding["subject"] == "w"]
     drop(f"tcp dport {nodes[1].port} {NEW}")
-    [finding] = [it for it in doctor(cluster) if it["subject"] == "w"]
+    [finding] = [finding for finding in doctor(cluster) if finding["subject"] == "w"]
     assert finding["check"] == "unreachable_leg" and "firewall" in finding["what"] and "MTU" not in str(finding)
 
 
@@ -74,8 +76,8 @@ def test_a_firewall_that_rejects_the_port_is_named_at_either_end(hosts):
         host.run("nft delete table inet wall")
 
     with rejecting(first):
-        said = refusal(worker, f"p2pctl join {token}")
-        assert "a firewall rejects" in said and "--add-port=8001/tcp" in said and "ip route" not in said
+        output = refusal(worker, f"p2pctl join {token}")
+        assert "a firewall rejects" in output and "--add-port=8001/tcp" in output and "ip route" not in output
         for verb in "cluster nodes", "health":
             line = f"p2pctl {verb} --endpoint {first.address}:8001 --ca /etc/p2p/certs/ca_cert.pem"
             assert "a firewall rejects" in refusal(first, line)

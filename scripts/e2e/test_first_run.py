@@ -31,7 +31,7 @@ def exit_code(line):
     return subprocess.call(shlex.split(line), stdin=subprocess.DEVNULL, timeout=120)
 
 
-def test_check_accepts_the_stock_files_and_refuses_mistakes():
+def test_check_accepts_the_stock_files_and_refuses_invalid_files():
     Path("clone").mkdir()
     Path("clone/config").symlink_to(Path(ROOT, "config"))
     Path("clone/unknown.yaml").write_text("node_id: a\nprot: 8001\n")
@@ -65,7 +65,7 @@ def test_dev_once_ends_by_itself(ports):
 
 @pytest.mark.smoke
 def test_dev_serves_curl_and_leaves_nothing_after_ctrl_c(cluster, ports):
-    def ask(status, path, *options):
+    def request(status, path, *options):
         curl = ["curl", "-sS", "--max-time", "10", "--cacert", "dev/certs/ca_cert.pem", "-o", "body"]
         assert run(*curl, "-w", "%{http_code}", *options, f"https://localhost:{ports[0]}{path}") == str(status)
         return Path("body").read_text()
@@ -75,15 +75,15 @@ def test_dev_serves_curl_and_leaves_nothing_after_ctrl_c(cluster, ports):
     assert len(pids) == 3
 
     admin = ["--cert", "dev/certs/admin_cert.pem", "--key", "dev/certs/admin_key.pem"]
-    assert '"status":"healthy"' in ask(200, "/health")
-    ask(401, "/cluster/nodes")
-    assert ask(200, "/cluster/nodes", *admin).count('"state":"alive"') == 3
+    assert '"status":"healthy"' in request(200, "/health")
+    request(401, "/cluster/nodes")
+    assert request(200, "/cluster/nodes", *admin).count('"state":"alive"') == 3
     call = {"jsonrpc": "2.0", "id": 1, "method": "p2p.v1.SystemService/Echo", "params": {"message": "hello"}}
-    assert '"message":"hello"' in ask(200, "/rpc", *admin, "--json", json.dumps(call))
+    assert '"message":"hello"' in request(200, "/rpc", *admin, "--json", json.dumps(call))
     # The response precedes the body, and must not turn into a stream reset.
     for _ in range(10):
-        ask(415, "/rpc", *admin, "--data", "{}")
-    metrics = ask(200, "/metrics")
+        request(415, "/rpc", *admin, "--data", "{}")
+    metrics = request(200, "/metrics")
     assert 'p2p_members{state="alive"} 3' in metrics.splitlines()
     servers.install_prometheus()
     subprocess.run(["promtool", "check", "metrics"], input=metrics, text=True, check=True)

@@ -133,11 +133,11 @@ def test_json_agrees_with_protobuf_and_yaml_with_pyyaml(node, mirror):
     differences = []
     for params in samples:
         response = post(node, request("Echo", params).encode())
-        found = ["refused"] * 2
+        actual = ["refused"] * 2
         if "result" in response:
-            found = [canonical(Value.FromString(mirror[-1])), reference(response["result"])]
-        if found != [reference(params)] * 2:
-            differences.append(f"{str(params)[:200]}: expected {reference(params)[:200]}, got {str(found)[:400]}")
+            actual = [canonical(Value.FromString(mirror[-1])), reference(response["result"])]
+        if actual != [reference(params)] * 2:
+            differences.append(f"{str(params)[:200]}: expected {reference(params)[:200]}, got {str(actual)[:400]}")
     assert differences == [], "differences from json_format"
     texts = json.dumps({"value": {text: text for text in FIELDS["text"][:-1]}, "doubles": [1e300, 1e-7, 0.1]})
     printed = [node.cluster.p2pctl("rpc", "call", "mirror.Mirror/Echo", texts, "-o", form) for form in ("yaml", "json")]

@@ -19,7 +19,7 @@ def git(*arguments):
 
 
 @pytest.mark.smoke
-def test_git_clones_what_it_has_pushed_in_chunks(pair):
+def test_git_clones_a_repository_that_it_has_pushed_in_chunks(pair):
     os.environ.update(GIT_CONFIG_GLOBAL=os.devnull, GIT_CONFIG_NOSYSTEM="1", GIT_TRACE_CURL_NO_DATA="1")
     port = free_ports(1)[0]
     servers.start_apache(pair.cluster, port, ["alias", "cgi", "env"], SITE % (Path.cwd(), git("--exec-path")))

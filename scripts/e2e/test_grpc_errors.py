@@ -34,7 +34,7 @@ def register(pair, port):
 
 
 @pytest.mark.smoke
-def test_call_and_broadcast_show_the_details_of_an_error(pair, stack):
+def test_call_and_broadcast_print_the_details_of_an_error(pair, stack):
     def place(_, context):
         bad_request = field(1, field(1, b"sku") + field(2, b"unknown\x1b[0m"))
         detail = field(1, b"type.googleapis.com/google.rpc.BadRequest") + field(2, bad_request)
@@ -61,10 +61,10 @@ def test_reflection_describes_the_standard_details(pair):
     ]
     with grpc.secure_channel(pair.entry.address, grpc.ssl_channel_credentials(*files)) as channel:
         responses = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(iter(requests), timeout=20)
-        assert [it.WhichOneof("message_response") for it in responses] == ["file_descriptor_response"] * 3
+        assert [response.WhichOneof("message_response") for response in responses] == ["file_descriptor_response"] * 3
 
 
-def test_a_client_without_tls_is_told_so(pair):
+def test_a_client_without_tls_gets_an_explanation(pair):
     with grpc.insecure_channel(pair.entry.address) as channel:
         for _ in range(3):
             with pytest.raises(grpc.RpcError) as failed:

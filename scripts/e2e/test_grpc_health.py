@@ -22,7 +22,7 @@ def listener(pair, stack):
 
 
 @pytest.mark.parametrize("broken", [[], SERVICES])
-def test_under_a_pattern_not_serving_stops_only_the_service_that_says_it(new_cluster, stack, broken):
+def test_under_a_pattern_not_serving_stops_only_the_service_that_reports_it(new_cluster, stack, broken):
     sick = PayServer(stack, "sick", broken=broken)
     shop = PayMesh(new_cluster, stack, sick.entry("pay.*"), PayServer(stack, "well").entry("pay.*"))
     shop.awaits("pay.Cards", "sick", "well")
@@ -41,7 +41,7 @@ def test_a_client_that_checks_health_outlasts_a_restart_of_either_node(new_clust
     shop = PayMesh(new_cluster, stack, server.entry("pay.Cards"))
     shop.awaits("pay.Cards", "")
     channel = shop.connect(loadBalancingConfig=[{"round_robin": {}}], healthCheckConfig={"serviceName": service})
-    with load([lambda: (200, channel.unary_unary("/pay.Cards/Do")(b"", timeout=30))], pause=0.005):
+    with load([lambda: (200, channel.unary_unary("/pay.Cards/Do")(b"", timeout=30))], interval=0.005):
         shop.restart("entry")
         shop.nodes["w0"].stop()
         shop.start_again("w0")
@@ -51,6 +51,6 @@ def test_all_channels_of_a_workload_may_watch_health(pair, listener, stack):
     config = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": "shop.Prices"}}
     options = [*OPTIONS, ("grpc.service_config", json.dumps(config))]
     channels = [stack.enter_context(grpc.insecure_channel(listener, options)) for _ in range(CHANNELS)]
-    calls = [it.unary_unary("/shop.Prices/Ask").future(b"tea", timeout=30) for it in channels]
+    calls = [channel.unary_unary("/shop.Prices/Ask").future(b"tea", timeout=30) for channel in channels]
     assert [call.result() for call in calls] == [b"tea"] * CHANNELS
     assert pair.entry.metric("p2p_health_watches") == CHANNELS

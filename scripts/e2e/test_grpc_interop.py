@@ -42,7 +42,7 @@ def build(work):
         f"State::Lists={work}/lists",
         f"Cache={work}",
     ]
-    apt = ["apt-get", "-q", *(f"-oDir::{it}" for it in folders)]
+    apt = ["apt-get", "-q", *(f"-oDir::{folder}" for folder in folders)]
     run(*apt, "update")
     run(*apt, "source", "--download-only", "golang-google-grpc", cwd=work)
     (archive,) = work.glob(f"*_{VERSION}.orig.tar.*")
@@ -54,7 +54,7 @@ def build(work):
 
 @pytest.mark.heavy
 def test_grpc_interop_cases_pass_as_they_do_directly(pair):
-    if not all((PROGRAMS / it).exists() for it in ("client", "server")):
+    if not all((PROGRAMS / program).exists() for program in ("client", "server")):
         with tempfile.TemporaryDirectory() as work:
             build(Path(work))
     port = free_ports(1)[0]

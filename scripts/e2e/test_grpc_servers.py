@@ -63,21 +63,21 @@ def test_a_watch_of_etcd_sees_each_change_once_across_all_restarts(pair):
     watch = cluster.run("watch", [*routed, "watch", "--rev=1", "tea"])
     values = ["green"]
 
-    def is_seen(value: str) -> None:
+    def await_watched(value: str) -> None:
         # Put directly, so that it may happen while the watch is cut off.
         run(*direct, "put", "tea", value)
         values.append(value)
-        watch.await_output(value, patience=60)
+        watch.await_output(value, timeout=60)
 
-    is_seen("at-first")
+    await_watched("at-first")
     for how in signal.SIGTERM, signal.SIGKILL:
         etcd.stop(how)
         etcd = start_etcd()
-        is_seen(f"after-{how.name}-of-etcd")
+        await_watched(f"after-{how.name}-of-etcd")
         pair.provider = pair.restart(pair.provider, how)
-        is_seen(f"after-{how.name}-of-its-node")
+        await_watched(f"after-{how.name}-of-its-node")
         pair.entry = pair.restart(pair.entry, how)
-        is_seen(f"after-{how.name}-of-the-entry-node")
+        await_watched(f"after-{how.name}-of-the-entry-node")
     lines = Path(watch.log).read_text().splitlines()
     assert [value for key, value in itertools.pairwise(lines) if key == "tea"] == values, "each change, once"
     watch.stop()
@@ -117,7 +117,7 @@ def call_with_json(pair: Pair) -> None:
 
 
 def call_with_reflection(pair: Pair) -> None:
-    """The entry node answers grpcio's reflection and health clients for a service of another node."""
+    """The entry node responds to grpcio's reflection and health clients for a service of another node."""
 
     cluster = pair.cluster
     files = cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin")

@@ -27,7 +27,7 @@ def test_postgresql_has_no_errors_under_tls_or_when_queries_are_cancelled(pair, 
         with psycopg.connect(f"postgresql://shop@127.0.0.1:{port}/postgres?sslmode={mode}") as connection:
             connection.execute("select 1")
             connection.cancel()
-    wait_for(lambda: any(row["calls"] == 40 for row in stats(pair)["rows"]), "all connections", pause=0.5)
+    wait_for(lambda: any(row["calls"] == 40 for row in stats(pair)["rows"]), "all connections", interval=0.5)
     assert [row for row in stats(pair)["rows"] if row["errors"]] == []
 
 
@@ -49,7 +49,7 @@ def test_a_dead_server_behind_a_published_port_is_avoided_and_named(pair, stack)
             is_greeted()
         return "provider/dead" in str(stats(pair)["findings"])
 
-    wait_for(is_named, "a finding", pause=0.5)
+    wait_for(is_named, "a finding", interval=0.5)
 
 
 def test_an_idle_connection_of_a_pool_does_not_vouch_for_a_dead_server(pair, stack):
@@ -67,7 +67,7 @@ def test_an_idle_connection_of_a_pool_does_not_vouch_for_a_dead_server(pair, sta
     pooled = stack.enter_context(socket.create_connection(("127.0.0.1", port), 10))
     assert pooled.recv(6, socket.MSG_WAITALL) == b"hello"
     greeting = b""
-    wait_for(has_failed, "an error", pause=0.5)
+    wait_for(has_failed, "an error", interval=0.5)
 
 
 def test_a_slow_request_that_keeps_the_check_waiting_runs_once(pair, stack):
@@ -94,10 +94,12 @@ def test_a_slow_request_that_keeps_the_check_waiting_runs_once(pair, stack):
 def test_only_a_declared_standby_may_fail_its_check(new_cluster, stack, standby):
     port = serve_http(stack, respond_as_the_path_says)
     api = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{port}"}
-    services = [api | {"instance": f"i{it}", "health_url": f"/{it}", "standby": standby} for it in (200, 503)]
+    services = [
+        api | {"instance": f"i{status}", "health_url": f"/{status}", "standby": standby} for status in (200, 503)
+    ]
     node = new_cluster("host", services=services).start("host").await_ready()
     findings = json.loads(node.get("/health?stats")[1])["stats"]["findings"]
-    assert ["`standby: true`" in it["what"] for it in findings] == ([] if standby else [True])
+    assert ["`standby: true`" in finding["what"] for finding in findings] == ([] if standby else [True])
 
 
 def test_requests_wait_for_the_only_worker_while_its_check_times_out(pair, stack):
@@ -113,20 +115,22 @@ def test_requests_wait_for_the_only_worker_while_its_check_times_out(pair, stack
     port = pair.offer("api", serve(stack, HTTPServer, Worker), "http", "--health-url=/", "--health-interval=1s")
     is_free.clear()
     pair.awaits("api", "not_serving")
-    assert [it["check"] for it in stats(pair)["findings"]] == ["instance_failing"]
+    assert [finding["check"] for finding in stats(pair)["findings"]] == ["instance_failing"]
     response = ThreadPoolExecutor().submit(urlopen, f"http://127.0.0.1:{port}/")
-    wait_for(lambda: response.done() or any(it["in_flight"] for it in stats(pair)["rows"]), "the request", pause=0.5)
+    wait_for(
+        lambda: response.done() or any(row["in_flight"] for row in stats(pair)["rows"]), "the request", interval=0.5
+    )
     is_free.set()
     assert response.result().status == 200
 
 
 def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, stack):
     statuses = SimpleQueue()
-    asked = threading.Semaphore(0)
+    checked = threading.Semaphore(0)
 
     def respond(request):
         if request.path == "/healthz":
-            asked.release()
+            checked.release()
             request.respond(statuses.get())
         else:
             request.respond(200)
@@ -134,7 +138,7 @@ def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, st
     def after(check):
         """The status of a request once the node has seen this result, as its next check shows."""
         statuses.put(check)
-        assert asked.acquire(timeout=30)
+        assert checked.acquire(timeout=30)
         try:
             return urlopen(f"http://127.0.0.1:{port}/").status
         except HTTPError as error:
@@ -145,5 +149,5 @@ def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, st
     port = pair.offer("api", server, "http")
     statuses.put(200)
     pair.register("api", server, "http", "--health-url=/healthz", "--health-interval=100ms")
-    assert asked.acquire(timeout=30) and asked.acquire(timeout=30)
-    assert [after(it) for it in (500, 503, 200, 500, 500, 500)] == [200] * 5 + [503]
+    assert checked.acquire(timeout=30) and checked.acquire(timeout=30)
+    assert [after(status) for status in (500, 503, 200, 500, 500, 500)] == [200] * 5 + [503]

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from harness.process import PATIENCE, Trouble, wait_for
+from harness.process import TIMEOUT, Trouble, wait_for
 
 from .support.echo_client import echoes
 from .support.server import serve_http, serve_tcp
@@ -30,7 +30,7 @@ class HealthPage:
 
 
 def await_finding(pair, text):
-    wait_for(lambda: text in pair.cluster.attempt("doctor", "-ojson").stdout, text, pause=0.5)
+    wait_for(lambda: text in pair.cluster.attempt("doctor", "-ojson").stdout, text, interval=0.5)
 
 
 @pytest.mark.parametrize("fences", [True, False])
@@ -38,11 +38,11 @@ def test_only_a_fence_resets_connections_for_a_failed_check(pair, stack, fences)
     web = HealthPage(stack)
     flags = [web.url, "--health-interval=200ms", *([] if fences else ["--no-fence"])]
     port = pair.offer("bus", serve_tcp(stack), "tcp", *flags)
-    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
     assert echoes(client)
     web.status = 503
     failures = ("p2p_upstream_check_failures_total", '{service="bus",reason="unhealthy"}')
-    wait_for(lambda: pair.provider.metric(*failures) >= 4, "four failed checks", pause=0.2)
+    wait_for(lambda: pair.provider.metric(*failures) >= 4, "four failed checks", interval=0.2)
     assert echoes(client) != fences
 
 

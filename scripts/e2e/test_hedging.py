@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, wait_for
 
 from .support.server import serve_grpc
 
@@ -60,14 +60,14 @@ def test_a_slow_call_runs_on_five_instances_at_most(new_cluster, stack):
 
 
 @pytest.mark.smoke
-def test_a_response_ends_the_pause_after_a_pushback(new_cluster, stack):
+def test_a_response_ends_the_delay_after_a_pushback(new_cluster, stack):
     def get(context):
         runs.append(context)
         if len(runs) > 1:
             pushed_back.set()
             context.set_trailing_metadata([("grpc-retry-pushback-ms", "2000")])
             context.abort(grpc.StatusCode.UNAVAILABLE, "later")
-        assert pushed_back.wait(PATIENCE)
+        assert pushed_back.wait(TIMEOUT)
         # Lets the pushback arrive first.
         time.sleep(0.3)
         return b"report"

@@ -57,8 +57,8 @@ def test_requests_of_curl_arrive_unchanged(shop, server):
     # With --http2, curl offers an upgrade to h2c.
     for version in "--http1.0", "--http1.1", "--http2":
         for verb in "GET", "POST", "DELETE", "PURGE":
-            seen = curl(version, "-X", verb, *headers, "--path-as-is", f"http://{host}{target}")
-            assert seen == f"{server}|{verb}|{target}|{host}|{CALLER}|Bearer own|c=3", f"curl {version}"
+            received = curl(version, "-X", verb, *headers, "--path-as-is", f"http://{host}{target}")
+            assert received == f"{server}|{verb}|{target}|{host}|{CALLER}|Bearer own|c=3", f"curl {version}"
     assert curl("--head", f"http://{host}/").lower().count("set-cookie:") == 2, f"cookies of {server}"
     for header in "expect: 100-continue", "transfer-encoding: chunked":
         data = os.urandom(6_000_000)
@@ -106,10 +106,10 @@ class CarelessHandler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     # The caller and the port of each request.
-    seen: ClassVar[list[tuple[str, int]]] = []
+    requests: ClassVar[list[tuple[str, int]]] = []
 
     def do_POST(self) -> None:
-        self.seen.append((self.headers["p2p-principal"], self.client_address[1]))
+        self.requests.append((self.headers["p2p-principal"], self.client_address[1]))
         if self.headers["content-type"] == "application/json":
             self.rfile.read(int(self.headers["content-length"]))
         self.send_response_only(204)
@@ -126,7 +126,7 @@ def test_an_unread_body_is_no_request(shop):
     curl("--data-binary", "POST / HTTP/1.1\r\np2p-principal: forged\r\n\r\n", url)
     # The server may have got the head of that request, but never its body.
     curl("--json", "{}", *[url] * 20)
-    callers, ports = zip(*CarelessHandler.seen, strict=True)
+    callers, ports = zip(*CarelessHandler.requests, strict=True)
     assert callers in [(CALLER,) * 20, (CALLER,) * 21], "the callers that the server has seen"
     assert len(set(ports)) < 10, "whether requests with JSON share connections"
 
@@ -186,7 +186,7 @@ def shop(new_cluster):
             {"listen": f"127.0.0.1:{named_listener}", **named},
             *sites.listeners(),
         ],
-        first=[service("shop-api", "uvicorn"), *(service(f"{it}-api", it) for it in SERVERS)],
+        first=[service("shop-api", "uvicorn"), *(service(f"{server}-api", server) for server in SERVERS)],
         second=[
             service("shop-api", "node"),
             {"name": "careless-api", "upstream": f"http://127.0.0.1:{careless.server_port}"},

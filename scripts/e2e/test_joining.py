@@ -34,7 +34,7 @@ def test_join_writes_all_coordinators_and_fails_once_evicted(hosts):
 
 @pytest.mark.namespaces
 @pytest.mark.parametrize("role", ["worker", "coordinator"])
-def test_join_on_a_member_does_not_ignore_what_its_token_asks_for(add_host, role):
+def test_join_on_a_member_does_not_ignore_the_settings_of_its_token(add_host, role):
     first = add_host("c-1")
     host = add_host("h-1", first, role)
     other_role = "worker" if role == "coordinator" else "coordinator"

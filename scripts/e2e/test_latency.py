@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import PATIENCE
+from harness.process import TIMEOUT
 
 from .support.server import serve
 
@@ -38,7 +38,7 @@ def test_a_second_write_waits_for_no_delayed_ack(pair, stack, protocol):
     port = pair.offer("echo", serve(stack, ThreadingHTTPServer, Echo), protocol)
     with closing(HTTPConnection("127.0.0.1")) as client:
         # Its own socket would have TCP_NODELAY.
-        client.sock = socket.create_connection(("127.0.0.1", port), PATIENCE)
+        client.sock = socket.create_connection(("127.0.0.1", port), TIMEOUT)
         before = delayed_acks()
         for _ in range(REQUESTS):
             client.request("POST", "/", BODY)

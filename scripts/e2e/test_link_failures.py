@@ -11,7 +11,7 @@ import pytest
 
 from harness import namespaces
 from harness.nodes import await_alive
-from harness.process import PATIENCE, run, wait_for
+from harness.process import TIMEOUT, run, wait_for
 
 from .support.firewall import NEW, drop, repair
 from .support.mesh import OUTBOUND_ONLY, Mesh
@@ -29,7 +29,7 @@ def ports_to_provider(pair):
 
 
 class Feed:
-    """A TCP server that sends its `name` again and again, and notes what it gets, and when a connection ends."""
+    """A TCP server that sends its `name` again and again, and records what it gets, and when a connection ends."""
 
     def __init__(self, stack, name):
         self.received, self.ended = queue.SimpleQueue(), queue.SimpleQueue()
@@ -48,7 +48,7 @@ class Feed:
 
 
 def connect(stack, port, request):
-    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE))
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
     client.sendall(request)
     return client
 
@@ -56,11 +56,11 @@ def connect(stack, port, request):
 @pytest.mark.smoke
 def test_a_new_connection_moves_from_a_vanished_provider_to_another(new_cluster, stack):
     pair = start_pair(new_cluster("entry", "provider", "other"))
-    lost, kept = Feed(stack, b"l"), Feed(stack, b"k")
+    lost, surviving = Feed(stack, b"l"), Feed(stack, b"k")
     port = pair.offer("db", lost.port)
     pair.cluster.p2pctl("policy", "allow", "db", "--providers=other")
     pair.mesh.start("other")
-    pair.mesh.register("other", "db", kept.port)
+    pair.mesh.register("other", "db", surviving.port)
     wait_for(lambda: {connect(stack, port, b"early").recv(1) for _ in range(4)} == {b"l", b"k"}, "both serve")
     drop(f"tcp dport {pair.provider.port}")
     clients = [connect(stack, port, b"%d" % number) for number in range(4)]
@@ -76,7 +76,7 @@ def test_a_new_connection_survives_pooled_ones_that_have_died_unnoticed(new_clus
     port = pair.offer("db", feed.port)
     with connect(stack, port, b"old") as first, connect(stack, port, b"old") as second:
         assert first.recv(1) and second.recv(1)
-    assert [feed.ended.get(timeout=PATIENCE) for _ in range(2)] == [b"old", b"old"]
+    assert [feed.ended.get(timeout=TIMEOUT) for _ in range(2)] == [b"old", b"old"]
     drop(f"tcp sport {ports_to_provider(pair)}", verdict="reject with tcp reset")
     assert connect(stack, port, b"new").recv(1)
     assert [feed.received.get() for _ in range(feed.received.qsize())] == [b"old", b"old", b"new"]
@@ -92,7 +92,7 @@ def test_a_post_survives_an_outage_although_a_relay_takes_over(hosts):
         # The server implements no POST, and says so.
         return "Unsupported method" in client.attempt("curl -sX POST http://127.0.0.1:18080", "shop").stdout
 
-    wait_for(has_reached_server, "the listener works", pause=0.2)
+    wait_for(has_reached_server, "the listener works", interval=0.2)
     namespaces.drop(client.name, "cut", f"ip saddr {server.address}")
     namespaces.drop(server.name, "cut", f"ip saddr {client.address}")
     with ThreadPoolExecutor() as pool:

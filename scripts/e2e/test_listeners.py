@@ -57,18 +57,23 @@ def test_namespaces_keep_two_etcd_apart_also_beside_the_latest_release(new_clust
     for namespace in NAMESPACES * 10:
         assert etcdctl(namespace, "get", "name", "--print-value-only") == namespace, "the etcd that responds"
     assert etcdctl("staging", "put", "tea", "green") == "OK", "put"
-    assert [etcdctl(it, "get", "tea", "--print-value-only") for it in NAMESPACES] == ["green", ""], "where it landed"
+    assert [etcdctl(namespace, "get", "tea", "--print-value-only") for namespace in NAMESPACES] == ["green", ""], (
+        "where it landed"
+    )
     watch = cluster.run("watch", ["etcdctl", f"--endpoints=127.0.0.1:{ports['staging']}", "watch", "--rev=1", "tea"])
     watch.await_output("green")
 
     ca, key, certificate = (
-        Path(it).read_bytes() for it in (cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin"))
+        Path(path).read_bytes()
+        for path in (cluster.certificate("ca"), cluster.key("admin"), cluster.certificate("admin"))
     )
-    wait_for(lambda: "staging.etcdserverpb" in cluster.p2pctl("services", "list", at=old.address), "gossip", pause=0.2)
+    wait_for(
+        lambda: "staging.etcdserverpb" in cluster.p2pctl("services", "list", at=old.address), "gossip", interval=0.2
+    )
     tls = grpc.ssl_channel_credentials(ca, key, certificate)
     with grpc.secure_channel(old.address, tls, [("grpc.enable_http_proxy", 0)]) as channel:
-        found = channel.unary_unary("/staging.etcdserverpb.KV/Range")(b"\x0a\x03tea", timeout=10)
-    assert b"green" in found, "a call by the full name, through a node of the latest release"
+        response = channel.unary_unary("/staging.etcdserverpb.KV/Range")(b"\x0a\x03tea", timeout=10)
+    assert b"green" in response, "a call by the full name, through a node of the latest release"
     as_tcp = pair.offer("db.etcd", int(url.rpartition(":")[2]))
     assert run("etcdctl", f"--endpoints=127.0.0.1:{as_tcp}", "put", "tea", "black") == "OK"
     assert set(old.states().values()) == {"alive"}

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from harness.process import PATIENCE, free_ports, is_open, wait_for
+from harness.process import TIMEOUT, free_ports, is_open, wait_for
 
 from .support.server import serve_tcp
 
@@ -16,7 +16,7 @@ def greet(connection):
 
 
 def greeting(host, port):
-    with socket.create_connection((host, port), PATIENCE) as client:
+    with socket.create_connection((host, port), TIMEOUT) as client:
         return client.recv(5)
 
 
@@ -24,14 +24,14 @@ def greeting(host, port):
 def test_a_listener_accepts_both_addresses_and_counts_them_together(pair, stack):
     port = pair.offer("db", serve_tcp(stack, greet))
     for host in "127.0.0.1", "::1":
-        assert stack.enter_context(socket.create_connection((host, port), PATIENCE)).recv(5) == b"hello"
+        assert stack.enter_context(socket.create_connection((host, port), TIMEOUT)).recv(5) == b"hello"
     listed = json.loads(pair.cluster.p2pctl("listeners", "list", "-ojson"))["items"]
     assert [(item["listen"], int(item["connections"])) for item in listed] == [(f"127.0.0.1:{port}", 2)]
 
 
 def test_a_connection_at_the_ipv6_address_outlasts_a_widening(pair, stack):
     port = pair.offer("db", serve_tcp(stack, greet))
-    with socket.create_connection(("::1", port), PATIENCE) as client:
+    with socket.create_connection(("::1", port), TIMEOUT) as client:
         assert client.recv(5) == b"hello"
         file = f"--file={pair.cluster.directory}/entry.yaml"
         pair.cluster.p2pctl("listeners", "add", "db", f"--listen=0.0.0.0:{port}", file)
@@ -61,7 +61,7 @@ def test_another_program_keeps_its_ipv6_address_until_a_reload_finds_it_free(new
     wait_for(lambda: is_open(port), "IPv4 is served")
     other.close()
     cluster.p2pctl("config", "reload")
-    socket.create_connection(("::1", port), PATIENCE).close()
+    socket.create_connection(("::1", port), TIMEOUT).close()
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])

@@ -46,10 +46,10 @@ def test_an_address_as_server_name_and_a_removed_listener_log_no_warning(new_clu
         cluster.p2pctl("listeners", "add", "db", "--protocol=tcp", f"--listen={port}", "--file=c.yaml")
         cluster.p2pctl("listeners", "remove", f"--listen={port}", "--file=c.yaml")
     node.stop()
-    assert [it for it in Path(node.log).read_text().splitlines() if "SNI" in it or "not accepted" in it] == []
+    assert [line for line in Path(node.log).read_text().splitlines() if "SNI" in line or "not accepted" in line] == []
 
 
-def test_the_audit_log_names_what_an_act_has_made(team):
+def test_the_audit_log_names_the_result_of_an_action(team):
     secret = team.cluster.p2pctl("cluster", "join-token", "create", "--node=w9")
     team.cluster.p2pctl("services", "register", "db", f"--upstream=tcp://127.0.0.1:{team.port}")
     assert re.fullmatch(r"join token \w+, expires 2.*Z", audited("c1", "CreateJoinToken")[0]["made"])

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE
+from harness.process import TIMEOUT
 
 from .support.node_pair import start_pair
 from .support.server import serve_grpc, serve_http
@@ -35,10 +35,10 @@ def test_a_stop_ends_long_polls_without_waiting(new_cluster, stack, pool, stoppe
     assert {value for name, value in pair.entry.metrics().items() if "duration" in name and "jobs" in name} == {0}
 
     poll = pool.submit(post, port)
-    assert arrived.acquire(timeout=PATIENCE)
+    assert arrived.acquire(timeout=TIMEOUT)
     node = getattr(pair, stopped)
     node.child.terminate()
-    assert node.child.wait(PATIENCE) == 0
+    assert node.child.wait(TIMEOUT) == 0
     assert poll.exception() or poll.result() >= 500
 
 
@@ -60,6 +60,6 @@ def test_a_long_poll_ends_like_a_stream_instead_of_at_the_default_timeout(new_cl
     assert "stream_idle_timeout" in poll.future(b"").details() and arrived.acquire()
 
     call = poll.future(b"")
-    assert arrived.acquire(timeout=PATIENCE)
+    assert arrived.acquire(timeout=TIMEOUT)
     pair.cluster.p2pctl("policy", "disallow", "jobs.Queue", "--workload=app")
     assert call.code() == grpc.StatusCode.PERMISSION_DENIED

@@ -1,4 +1,4 @@
-"""The manual's site in Chromium, and the mistakes in a page that its checks must reject."""
+"""The manual's site in Chromium, and the errors in a page that its checks must reject."""
 
 import os
 import shutil
@@ -75,14 +75,14 @@ def run_with(tmp_path, target):
         ("[gone](gone.md)", "gone.md does not exist"),
     ],
 )
-def test_a_mistake_in_a_new_subfolder_is_rejected(run_with, text, complaint):
+def test_an_error_in_a_new_subfolder_is_rejected(run_with, text, complaint):
     done = run_with(CHECK, {"docs/new/folder/page.md": text + "\n"})
     assert done.returncode == 1
     assert "docs/new/folder/page.md" in done.stderr
     assert complaint in done.stderr
 
 
-def test_what_only_resembles_a_hidden_block_is_accepted(run_with):
+def test_text_that_only_resembles_a_hidden_block_is_accepted(run_with):
     text = "- one\n\n    - two\n      and `<pre>`\n\n```text\n\n    indented\n    ~~~~~~~~\n```\n"
     text += "\n```bash restart.sh\nfalse\n```\n"
     assert run_with(CHECK, {"docs/page.md": text}).returncode == 0
@@ -111,7 +111,7 @@ def test_a_broken_site_fails_to_build(run_with, files, complaint):
 
 
 @pytest.mark.smoke
-def test_the_site_shows_linked_source_files(run_with, target):
+def test_the_site_displays_linked_source_files(run_with, target):
     links = "[home](../README.md#home), [folder](../.ci/), `[code](kept)`\n"
     done = run_with(BUILD, {"docs/cli.md": links, ".ci/run.sh": "sort <in\n"})
     assert done.returncode == 0, done.stderr
@@ -132,11 +132,11 @@ def test_the_site_can_be_searched_and_read_on_a_phone(target, stack):
         return f"/site/docs/{page}.html" in links[:5]
 
     searches = {"canary": "deploys", "Grafana": "monitoring", "backup": "backup", "firewall": "networks"}
-    for words, page in searches.items():
+    for query, page in searches.items():
         browser.open(f"{site}/index.html")
         browser.click("#mdbook-search-toggle")
-        browser.type("#mdbook-searchbar", words)
-        wait_for(partial(finds, page), f"a search for {words} finds {page}")
+        browser.type("#mdbook-searchbar", query)
+        wait_for(partial(finds, page), f"a search for {query} finds {page}")
 
     pages = browser.run("return [...document.querySelectorAll('#mdbook-sidebar a[href$=html]')].map(it => it.href)")
     assert f"{site}/deploy/index.html" in pages

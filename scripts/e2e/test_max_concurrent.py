@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE, free_ports, is_open, wait_for
+from harness.process import TIMEOUT, free_ports, is_open, wait_for
 
 from .support.long_link import long_link_to
 from .support.mesh import Mesh
@@ -24,7 +24,7 @@ SCHEMA = 'syntax = "proto3"; package shop; message M {} service Work { rpc Do(M)
 
 
 class Instance(Gate):
-    """A server for `protocol`. It notes the name in each request, and responds once the test lets it."""
+    """A server for `protocol`. It records the name in each request, and responds once the test lets it."""
 
     def __init__(self, stack, protocol, status):
         super().__init__(stack)
@@ -99,15 +99,15 @@ class QueueMesh(Mesh):
 
     def call_grpc(self, port, name):
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
-            return channel.unary_unary(f"/{SERVICE}/Do")(name.encode(), timeout=2 * PATIENCE) == b"done"
+            return channel.unary_unary(f"/{SERVICE}/Do")(name.encode(), timeout=2 * TIMEOUT) == b"done"
 
     def call_http(self, port, name, body=None):
-        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)) as connection:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=2 * TIMEOUT)) as connection:
             connection.request("POST", f"/{name}", body)
             return connection.getresponse().status == 204
 
     def call_tcp(self, port, name):
-        with socket.create_connection(("127.0.0.1", port), 2 * PATIENCE) as connection:
+        with socket.create_connection(("127.0.0.1", port), 2 * TIMEOUT) as connection:
             connection.sendall(f"{name}\n".encode())
             return connection.recv(4) == b"done"
 
@@ -115,7 +115,7 @@ class QueueMesh(Mesh):
         return sum(node.metric("p2p_calls_queued") for node in self.nodes.values())
 
     def await_queued(self, count):
-        wait_for(lambda: self.queued() == count, f"{count} calls wait", pause=0.02)
+        wait_for(lambda: self.queued() == count, f"{count} calls wait", interval=0.02)
 
     def line_up(self, entries):
         """Lets a call wait at each of `entries`, one after the other. Its name is its number."""
@@ -193,7 +193,7 @@ def test_a_call_waits_for_the_healthy_instance_instead_of_an_ejected_one(new_clu
 
 def test_a_waiting_call_keeps_to_the_subsets_of_its_route(new_cluster, stack):
     site = QueueMesh(new_cluster, stack, "http", ["a", "w"])
-    blue, green = (site.offer("w", f"--instance={it}", f"--label=color={it}") for it in ("blue", "green"))
+    blue, green = (site.offer("w", f"--instance={color}", f"--label=color={color}") for color in ("blue", "green"))
     site.open(split=[{"labels": {"color": "blue"}, "weight": 1}, {"labels": {"color": "green"}, "weight": 0}])
     calls = [site.call("a", "first")]
     blue.next()
@@ -212,7 +212,7 @@ def test_no_waiting_call_is_sent_to_a_provider_that_has_vanished(new_cluster, st
     calls = site.line_up("a" * 12)
     site.nodes["x"].child.send_signal(signal.SIGSTOP)
     stack.callback(site.nodes["x"].child.kill)
-    wait_for(lambda: site.nodes["a"].states()["x"] != "alive", "the tickets of all calls have ended", pause=0.2)
+    wait_for(lambda: site.nodes["a"].states()["x"] != "alive", "the tickets of all calls have ended", interval=0.2)
     servers[0].open()
     assert all(call.result() for call in calls)
 
@@ -246,7 +246,7 @@ def test_a_ticket_needs_the_rights_of_its_call_and_an_unused_slot_comes_back(new
         channel = stack.enter_context(grpc.secure_channel(site.nodes["w"].address, tls, options))
         fields = {0x0A: f"/{SERVICE}/Do", 0x22: workload_of}
         ticket = b"".join(bytes([tag, len(text)]) + text.encode() for tag, text in fields.items())
-        return channel.unary_stream("/p2p.v1.QueueService/AwaitSlot")(ticket, timeout=PATIENCE)
+        return channel.unary_stream("/p2p.v1.QueueService/AwaitSlot")(ticket, timeout=TIMEOUT)
 
     workload = "spiffe://bench/workload/app"
     assert list(present("x", "")) == list(present("x", workload)) == [b""]
@@ -294,7 +294,7 @@ def test_a_busy_instance_asks_an_http_client_to_retry(new_cluster, stack):
     site.open(queue_timeout="100ms")
     site.call("a", "first")
     server.next()
-    with closing(http.client.HTTPConnection("127.0.0.1", site.ports["a"], timeout=PATIENCE)) as connection:
+    with closing(http.client.HTTPConnection("127.0.0.1", site.ports["a"], timeout=TIMEOUT)) as connection:
         connection.request("POST", "/second")
         response = connection.getresponse()
     assert (response.status, response.headers["retry-after"]) == (503, "1")
@@ -318,8 +318,8 @@ def test_tcp_clients_that_have_left_without_a_byte_hold_up_no_other(new_cluster,
     site.await_queued(11)
     server.open()
     assert all(call.result() for call in calls)
-    # The closed clients reach the server after the live one, and those that have reset never do.
-    assert [server.silent.get(timeout=PATIENCE) for _ in range(10)].count(1) >= 5
+    # The closed clients reach the server after the live one, and clients that have reset never do.
+    assert [server.silent.get(timeout=TIMEOUT) for _ in range(10)].count(1) >= 5
     assert site.queued() == 0 and server.silent.empty()
 
 

@@ -32,11 +32,13 @@ def saved(name):
 
 
 def member(node, name):
-    return next((it for it in json.loads(node.get("/cluster/nodes")[1])["items"] if it["node_id"] == name), {})
+    return next(
+        (member for member in json.loads(node.get("/cluster/nodes")[1])["items"] if member["node_id"] == name), {}
+    )
 
 
 def power_cut(*nodes):
-    """Freezes all first, so that none sees another's end."""
+    """Freezes all nodes first, so that no node sees another's end."""
     for node in nodes:
         node.child.send_signal(signal.SIGSTOP)
     for node in nodes:
@@ -124,7 +126,7 @@ def test_a_coordinator_forgets_a_host_that_only_others_know(new_cluster):
     worker = cluster.start("w")
     first, worker = nodes = [restart(cluster, first), worker]
     await_alive(nodes)
-    assert [it.states().get("gone") for it in nodes] == [None, "left"]
+    assert [node.states().get("gone") for node in nodes] == [None, "left"]
     with pytest.raises(Trouble, match="exited with 3"):
         cluster.p2pctl("cluster", "forget", "goen")
     cluster.p2pctl("cluster", "forget", "gone")
@@ -172,7 +174,9 @@ def test_the_name_of_a_worker_that_has_left_is_free_after_a_restart(new_cluster)
 def test_a_pattern_takes_the_name_of_a_permanent_worker_only_once_it_is_retired(new_cluster, admitted, settings):
     cluster = new_cluster("c")
     first = cluster.start("c").await_ready()
-    own, group = (cluster.p2pctl("cluster", "join-token", "create", f"--node={it}") for it in (admitted, "web-*"))
+    own, group = (
+        cluster.p2pctl("cluster", "join-token", "create", f"--node={pattern}") for pattern in (admitted, "web-*")
+    )
     worker = join(cluster, "one", own, **settings)
     await_alive([first, worker])
     worker.stop()

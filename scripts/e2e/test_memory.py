@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, wait_for
 
 from .support.mesh import Mesh
 from .support.server import serve_grpc
@@ -34,15 +34,15 @@ def memory(node, field):
 
 def is_full(node):
     """The node holds half of its budget, or as much as the windows of its streams let in."""
-    held = node.metric("p2p_buffered_bytes")
+    buffered = node.metric("p2p_buffered_bytes")
     windows = STREAMS * node.metric("p2p_stream_window_limit_bytes")
-    if held > min(BUDGET / 2, windows):
+    if buffered > min(BUDGET / 2, windows):
         return True
-    if held < BUDGET / 4:
+    if buffered < BUDGET / 4:
         return False
     # Streams can stall with windows below the limit, and then no further byte arrives.
     time.sleep(0.5)
-    return node.metric("p2p_buffered_bytes") == held
+    return node.metric("p2p_buffered_bytes") == buffered
 
 
 def is_empty(node):
@@ -109,9 +109,9 @@ class Sockets:
 
     def small_socket(self):
         """The kernel sizes a sender's buffer by the segment, and would take megabytes on loopback."""
-        made = socket.socket()
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
-        return made
+        connection = socket.socket()
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+        return connection
 
     async def serve(self, port):
         async def respond(reader, writer):
@@ -160,7 +160,7 @@ SLOW = [("grpc", "upload"), ("http", "download"), ("http", "upload"), ("tcp", "d
 
 
 @pytest.mark.parametrize(
-    ("protocol", "direction"), [("grpc", "download"), *(pytest.param(*it, marks=pytest.mark.heavy) for it in SLOW)]
+    ("protocol", "direction"), [("grpc", "download"), *(pytest.param(*case, marks=pytest.mark.heavy) for case in SLOW)]
 )
 def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, direction):
     upstream, port, idle = free_ports(3)
@@ -169,9 +169,7 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
     nodes = []
 
     async def await_nodes(how_many, condition):
-        await asyncio.to_thread(
-            wait_for, lambda: how_many(map(condition, nodes)), condition.__name__, 2 * PATIENCE, 0.5
-        )
+        await asyncio.to_thread(wait_for, lambda: how_many(map(condition, nodes)), condition.__name__, 2 * TIMEOUT, 0.5)
 
     async def stall_on_each_thread():
         for _ in range(THREADS):
@@ -193,9 +191,9 @@ def test_the_memory_of_slow_readers_is_returned(new_cluster, stack, protocol, di
             await programs.stop()
 
     asyncio.run(load())
-    peaks = [(memory(it, "VmHWM") - memory(it, "RssFile")) // MIB for it in nodes]
-    wait_for(lambda: all(memory(it, "RssAnon") < 48 * MIB for it in nodes), "the heaps shrink", TRIMMED_WITHIN)
-    print(f"heaps: {peaks} MiB at the peak, then {[memory(it, 'RssAnon') // MIB for it in nodes]}")
+    peaks = [(memory(node, "VmHWM") - memory(node, "RssFile")) // MIB for node in nodes]
+    wait_for(lambda: all(memory(node, "RssAnon") < 48 * MIB for node in nodes), "the heaps shrink", TRIMMED_WITHIN)
+    print(f"heaps: {peaks} MiB at the peak, then {[memory(node, 'RssAnon') // MIB for node in nodes]}")
     assert max(peaks) * MIB <= 2 * BUDGET
 
 
@@ -213,7 +211,7 @@ def test_a_stalled_http_body_takes_little_beyond_the_budget(new_cluster, directi
 
     async def stall_a_batch():
         batches.append(asyncio.create_task(programs.stall(port)))
-        async with asyncio.timeout(2 * PATIENCE):
+        async with asyncio.timeout(2 * TIMEOUT):
             while not await programs.has_stalled(len(batches) * streams):
                 assert not batches[-1].done(), batches[-1].exception()
         # Freed buffers stay resident until the node's next trim, which no metric reports.

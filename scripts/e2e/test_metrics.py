@@ -24,7 +24,7 @@ def total(node, name, labels=""):
 
 
 def await_metric(node, name, labels, value):
-    wait_for(lambda: total(node, name, labels) == value, f"{name} {labels} is {value}", pause=0.2)
+    wait_for(lambda: total(node, name, labels) == value, f"{name} {labels} is {value}", interval=0.2)
 
 
 def test_latency_has_requests_but_no_streams(pair, stack):
@@ -34,7 +34,7 @@ def test_latency_has_requests_but_no_streams(pair, stack):
     for node, at in (pair.entry, "entry"), (pair.provider, "provider"):
         labels = f'method="api/GET",at="{at}"'
         await_metric(node, "p2p_requests_total", labels, 2)
-        buckets = {key: it for key, it in node.metrics().items() if "_bucket" in key and labels in key}
+        buckets = {key: value for key, value in node.metrics().items() if "_bucket" in key and labels in key}
         bounds = {float(key.partition('le="')[2].partition('"')[0]): count for key, count in buckets.items()}
         assert 3 in bounds and [bounds[1], bounds[30], bounds[100]] == [0, 1, 1]
 

@@ -21,7 +21,7 @@ def test_the_latest_release_enforces_and_passes_on_the_entries_of_a_new_coordina
     coordinator = start("c")
     old = start("old", old_binary)
     lost = start("lost")
-    wait_for(lambda: all(list(it.states().values()) == ["alive"] * 3 for it in (coordinator, old)), "one cluster")
+    wait_for(lambda: all(list(node.states().values()) == ["alive"] * 3 for node in (coordinator, old)), "one cluster")
     lost.stop(signal.SIGKILL)
     wait_for(lambda: coordinator.states()["lost"] == "down", "the loss")
     cluster.p2pctl("certs", "issue", "--admin=ann", "--out=certs")
@@ -52,12 +52,14 @@ def test_compressed_gossip_passes_between_the_latest_release_and_new_nodes(new_c
 
     cluster = new_cluster("c", "old", "new")
     nodes = [cluster.start("c"), cluster.start("old", program(released_binaries, "p2p-node")), cluster.start("new")]
-    wait_for(lambda: all(it.ready() and list(it.states().values()) == ["alive"] * 3 for it in nodes), "one cluster")
+    wait_for(
+        lambda: all(node.ready() and list(node.states().values()) == ["alive"] * 3 for node in nodes), "one cluster"
+    )
     for turn in range(8):
         for owner in nodes[:2]:
             name = f"{owner.name}-{turn}"
             cluster.p2pctl("services", "register", name, "--upstream", f"tcp://{owner.address}", at=owner.address)
-            wait_for(lambda name=name: all(name in instances(it) for it in nodes), f"{name} is known everywhere")
+            wait_for(lambda name=name: all(name in instances(node) for node in nodes), f"{name} is known everywhere")
     for node in nodes:
         assert not any(value for name, value in node.metrics().items() if name.startswith("p2p_gossip_refused_total"))
     # Without the history of a stream, LZ4 saves far less.

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from harness import servers
-from harness.process import PATIENCE, ROOT, wait_for
+from harness.process import ROOT, TIMEOUT, wait_for
 
 pytestmark = pytest.mark.namespaces
 
@@ -51,7 +51,7 @@ def test_a_name_works_at_once_returns_after_a_rewrite_and_goes_with_its_listener
 
     written = hosts_file(web)
     (web.folder / "hosts").write_text(before)
-    wait_for(lambda: hosts_file(web) == written, "the names return", pause=0.2)
+    wait_for(lambda: hosts_file(web) == written, "the names return", interval=0.2)
 
     db.run("p2pctl listeners remove db.cache --policy")
     wait_for(lambda: "db.cache" not in hosts_file(web), "the name goes")
@@ -129,7 +129,7 @@ def test_no_short_lived_client_is_lost_or_mistaken_for_another(hosts):
     arrives_while_stalled(1)
     web.run("nft flush ruleset")
     send("intern", 1, "intern")
-    wait_for(lambda: "p2p_host" in web.run("nft list tables"), "the table returns", pause=0.2)
+    wait_for(lambda: "p2p_host" in web.run("nft list tables"), "the table returns", interval=0.2)
     arrives_while_stalled(2)
     assert "intern" not in server.output()
 
@@ -139,9 +139,9 @@ def test_the_nodes_user_can_change_only_the_block(hosts):
     host.stop("node")
     before = hosts_file(host)
 
-    def ask(request):
+    def send(request):
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(PATIENCE)
+            connection.settimeout(TIMEOUT)
             connection.connect(str(host.folder / "p2p-host.sock"))
             connection.sendall(request if isinstance(request, bytes) else json.dumps(request).encode())
             connection.shutdown(socket.SHUT_WR)
@@ -159,9 +159,9 @@ def test_the_nodes_user_can_change_only_the_block(hosts):
         b'{"write_names": [',
         b" " * 65_536 + b'"load_table"',
     ):
-        assert "Err" in ask(request)
+        assert "Err" in send(request)
     assert hosts_file(host) == before and host.run("nft list tables") == ""
-    assert ask(names("db.p2p.internal", "127.128.0.1")) == {"Ok": None}
+    assert send(names("db.p2p.internal", "127.128.0.1")) == {"Ok": None}
     assert hosts_file(host).endswith(f"127.128.0.1 db.p2p.internal\n# END p2p-host\n{before}")
 
 

@@ -52,20 +52,22 @@ def fails_no_call(caller, provider, seconds, fault=lambda: None):
     assert interruption(stub(caller), provider, fault, seconds, timeout=30) == 0
 
 
-def test_a_join_behind_nat_is_told_of_outbound_only(hosts):
+def test_a_join_behind_nat_suggests_outbound_only(hosts):
     [hub], host = hosts("hub"), Host("a", 11, behind_nat=True)
     refused = host.attempt(command := host.join_command(hub))
     assert refused.returncode != 0 and "--outbound-only" in refused.stderr
     host.run(f"{command} --outbound-only")
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda it: re.sub(r"\W+", "_", it))
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda name: re.sub(r"\W+", "_", name))
 def test_calls_resume_after(fault, released_binaries):
     site = Site(released_binaries)
     FAULTS[fault](site)
     for caller, provider in (site.a, "b"), (site.hub, "b"), (site.a, "shop"), (site.old, "b"), (site.old, "shop"):
         check_streams(stub(caller), provider)
-    wait_for(lambda: {site.old.members()[host]["state"] for host in "ab"} == {"alive"}, "old sees a and b", pause=0.3)
+    wait_for(
+        lambda: {site.old.members()[host]["state"] for host in "ab"} == {"alive"}, "old sees a and b", interval=0.3
+    )
     public = [site.hub, site.old, site.shop]
     assert verdicts(public, [*public, site.a, site.b]) == []
 
@@ -133,7 +135,7 @@ def test_an_office_works_on_without_its_uplink():
     def states(names):
         return {member["state"] for name, member in a.members().items() if name in names}
 
-    # A call waits for a restart only if no other provider is left, and a suspect one counts.
+    # A call waits for a restart only if no other provider is left, not even a suspect provider.
     wait_for(lambda: states(a.members().keys() - {"a", "desk"}) == {"down"}, "a has given up the others", 60, 0.3)
     fails_no_call(a, "desk", 10, lambda: in_background(partial(restart, desk)))
     [in_cloud] = in_background(partial(fails_no_call, site.hub, "shop", 20))

@@ -1,4 +1,4 @@
-"""A node that cannot find or reach the others says why, and one whose address changes follows it."""
+"""A node that cannot find or reach the others gives the reason, and a node follows a change of its address."""
 
 import ctypes
 import json
@@ -77,7 +77,7 @@ def test_an_outbound_only_host_follows_a_new_lease_on_its_lan(new_cluster, stack
     settings = {"outbound_only": True, "advertise_addresses": [], "coordinator_addresses": [seed]}
     settings["listeners"] = [{"listen": 7000, "service": "db"}]
     cluster.start("office", port=8001, before=["ip", "netns", "exec", "office"], settings=settings)
-    wait_for(lambda: hub.states().get("office") == "alive" and echoes_once(), "the service is reached", pause=0.2)
+    wait_for(lambda: hub.states().get("office") == "alive" and echoes_once(), "the service is reached", interval=0.2)
 
     with connect("office", "127.0.0.1", 7000) as connection:
         assert echoes(connection)

@@ -18,7 +18,7 @@ from .support.shop import TIMEOUT, Shop, post, post_once
 @pytest.mark.parametrize("is_relayed", [False, True])
 def test_a_request_reaches_its_database_while_the_node_restarts(new_cluster, stack, is_relayed):
     shop = Shop(new_cluster, stack, "app", is_relayed)
-    with load([partial(post_once, shop.api[it], "/checkout") for it in ("app", "app", "web", "web")]):
+    with load([partial(post_once, shop.api[name], "/checkout") for name in ("app", "app", "web", "web")]):
         shop.restart("app")
 
 
@@ -27,7 +27,7 @@ def test_a_request_from_the_databases_host_reaches_it_while_that_node_restarts(n
     shop = Shop(new_cluster, stack, "hub")
     if provides_api:
         shop.add_to_hub(stack, "api")
-    with load([partial(post_once, shop.api[it], "/checkout") for it in ("hub", "hub", "web")]):
+    with load([partial(post_once, shop.api[name], "/checkout") for name in ("hub", "hub", "web")]):
         shop.restart("hub")
 
 
@@ -47,7 +47,7 @@ def test_the_only_server_beside_a_database_calls_others_while_the_node_restarts(
 def test_a_long_poll_holds_up_no_other_request(new_cluster, stack, restarted, is_relayed):
     shop = Shop(new_cluster, stack, restarted, is_relayed)
     shop.poll("web")
-    with load([partial(post_once, port) for port in (*shop.api.values(), *shop.db.values())], pause=0.2):
+    with load([partial(post_once, port) for port in (*shop.api.values(), *shop.db.values())], interval=0.2):
         shop.restart(restarted)
 
 
@@ -59,14 +59,14 @@ def test_a_stop_waits_for_a_get_that_a_route_forbids_to_repeat(new_cluster, stac
     assert post_once(shop.api["web"], "/report", verb="GET") == (200, b"")
 
 
-def test_a_client_that_pauses_between_requests_loses_none(new_cluster, stack):
+def test_a_client_that_idles_between_requests_loses_no_request(new_cluster, stack):
     shop = Shop(new_cluster, stack, "web")
     connections = [HTTPConnection("127.0.0.1", shop.api["web"], timeout=TIMEOUT) for _ in range(10)]
-    with load([partial(post, it) for it in connections], pause=1.5):
+    with load([partial(post, connection) for connection in connections], interval=1.5):
         shop.restart("web")
 
 
-def test_a_client_of_http_1_0_is_told_to_close_and_nothing_else(new_cluster, stack):
+def test_a_client_of_http_1_0_gets_only_connection_close(new_cluster, stack):
     shop = Shop(new_cluster, stack, "web")
     with socket.create_connection(("127.0.0.1", shop.api["web"]), TIMEOUT) as client, ThreadPoolExecutor() as pool:
         restart = pool.submit(shop.restart, "web")
@@ -80,7 +80,7 @@ def test_a_client_of_http_1_0_is_told_to_close_and_nothing_else(new_cluster, sta
 
 
 @pytest.mark.parametrize(("other", "is_relayed"), [("app", False), ("hub", True)])
-def test_a_stopping_node_hears_that_the_node_of_a_held_request_is_back(new_cluster, stack, other, is_relayed):
+def test_a_stopping_node_learns_that_the_node_of_a_waiting_request_is_back(new_cluster, stack, other, is_relayed):
     shop = Shop(new_cluster, stack, "web", is_relayed)
     web = shop.nodes["web"]
     node = shop.nodes[other]

@@ -93,27 +93,33 @@ def set_up(hosts):
     for port, (name, protocol) in enumerate(SERVICES.items(), 7000):
         upstream = f"{protocol.replace('grpc', 'http')}://127.0.0.1:{port}"
         app.run(f"p2pctl services register {name} --upstream {upstream} --protocol {protocol}")
-        wait_for(lambda name=name: all(name in it.get("/cluster/nodes") for it in (coordinator, web)), "it is known")
+        wait_for(
+            lambda name=name: all(name in host.get("/cluster/nodes") for host in (coordinator, web)), "it is known"
+        )
         coordinator.run(f"p2pctl policy allow {name} --workload shop --user shop --nodes web")
         web.run(f"p2pctl listeners add {name} --listen {port}")
     wait_for(lambda: served(web) == set(SERVICES.values()), "all are served")
     web.start("clients", f"{PROGRAM} keep-calling", "shop")
     query = "curl -fsS http://127.0.0.1:9090/api/v1/query?query=p2p_findings"
-    wait_for(lambda: "no_provider" in coordinator.run(query), "Prometheus scrapes", pause=1)
-    wait_for(lambda: panels.shown(coordinator, "Calls").keys() == SERVICES.keys(), "calls are counted", pause=1)
+    wait_for(lambda: "no_provider" in coordinator.run(query), "Prometheus scrapes", interval=1)
+    wait_for(lambda: panels.values(coordinator, "Calls").keys() == SERVICES.keys(), "calls are counted", interval=1)
     assert reports(coordinator) == set()
     return coordinator, app, web
 
 
 def reports(coordinator):
-    found = json.loads(coordinator.attempt("p2pctl doctor -o json").stdout)["items"]
-    alerts = {(it.subject, it.kind) for it in Alarms(Ledger(), [], coordinator).alerts()}
-    return {(it["subject"], it["check"]) for it in found if it["check"] not in ("open_files", "ca_backup")} | alerts
+    findings = json.loads(coordinator.attempt("p2pctl doctor -o json").stdout)["items"]
+    alerts = {(alarm.subject, alarm.kind) for alarm in Alarms(Ledger(), [], coordinator).alerts()}
+    return {
+        (finding["subject"], finding["check"])
+        for finding in findings
+        if finding["check"] not in ("open_files", "ca_backup")
+    } | alerts
 
 
 def await_reports(coordinator, wanted):
     try:
-        wait_for(lambda: wanted <= reports(coordinator), "the cause is named", 90, pause=3)
+        wait_for(lambda: wanted <= reports(coordinator), "the cause is named", 90, interval=3)
     except Trouble:
         pytest.fail(f"wanted {sorted(wanted)}, got {sorted(reports(coordinator))}")
 
@@ -130,27 +136,29 @@ def eventually(check):
 
 def counted_by_clients(web, outage):
     calls = [json.loads(line) for line in (web.folder / "clients.log").read_text().splitlines() if line[:1] == "{"]
-    calls = [it for it in calls if it["end"] > time.time() - panels.RATE_SECONDS]
+    calls = [call for call in calls if call["end"] > time.time() - panels.RATE_SECONDS]
     # The kernel accepts for a frozen server. A node cannot tell that from a server that has nothing to say.
-    return [it | {"served": True} if (outage, it["protocol"]) == ("server-frozen", "tcp") else it for it in calls]
+    return [
+        call | {"served": True} if (outage, call["protocol"]) == ("server-frozen", "tcp") else call for call in calls
+    ]
 
 
 def check_top_panels(coordinator, web, outage=""):
-    shown = partial(panels.shown, coordinator)
+    values = partial(panels.values, coordinator)
     for service, protocol in (SERVICES | {".*": None}).items():
-        calls = [it for it in counted_by_clients(web, outage) if protocol in (None, it["protocol"])]
-        success = pytest.approx(sum(it["served"] for it in calls) / len(calls), abs=0.05)
+        calls = [call for call in counted_by_clients(web, outage) if protocol in (None, call["protocol"])]
+        success = pytest.approx(sum(call["served"] for call in calls) / len(calls), abs=0.05)
         # Without their own node, no call of the clients enters the cluster.
         entered = 0 if outage.startswith("entry") else len(calls)
         rate = pytest.approx(entered / panels.RATE_SECONDS, rel=0.15, abs=0.1)
-        assert shown("Success rate", service=service) == {"": success}, service
-        assert shown("Requests", service=service) == {"": rate}, service
-        assert sum(shown("Responses by code", service=service).values()) == rate, service
+        assert values("Success rate", service=service) == {"": success}, service
+        assert values("Requests", service=service) == {"": rate}, service
+        assert sum(values("Responses by code", service=service).values()) == rate, service
         if protocol:
-            assert shown("Services", "success rate").get(service) == success
-            assert shown("Services", "requests").get(service) == rate
-        latency = shown("Latency, p99", service=service).get("")
-        durations = sorted(it["end"] - it["start"] for it in calls if it["protocol"] != "tcp" and entered)
+            assert values("Services", "success rate").get(service) == success
+            assert values("Services", "requests").get(service) == rate
+        latency = values("Latency, p99", service=service).get("")
+        durations = sorted(call["end"] - call["start"] for call in calls if call["protocol"] != "tcp" and entered)
         if durations:
             # Bounds of buckets differ by a factor of three, and clients also time their own work.
             assert latency and durations[len(durations) // 2] / 3.4 - 0.05 < latency < durations[-1] * 3.4, service
@@ -161,29 +169,29 @@ def check_top_panels(coordinator, web, outage=""):
 def check_tables(coordinator, outage):
     names = OUTAGES[outage][1]
     wanted = {f"{kind} {subject}" for subject, (kind, alert) in names.items() if alert}
-    assert wanted <= panels.shown(coordinator, "Findings").keys()
-    assert panels.shown(coordinator, "Firing alerts")[""] >= len(wanted)
+    assert wanted <= panels.values(coordinator, "Findings").keys()
+    assert panels.values(coordinator, "Firing alerts")[""] >= len(wanted)
     healthy = dict.fromkeys(SERVICES, int(NO_PROVIDER not in names.values() and outage != "node-refusing"))
     # Only the check of gRPC needs a response.
     healthy |= {"demo.Grpc": 0} if outage == "server-frozen" else {}
-    assert panels.shown(coordinator, "Services", "healthy instances") == healthy
+    assert panels.values(coordinator, "Services", "healthy instances") == healthy
     drained = dict.fromkeys(SERVICES, 1) if outage == "node-refusing" else {}
-    assert panels.shown(coordinator, "Services", "drained") == drained
+    assert panels.values(coordinator, "Services", "drained") == drained
 
 
-def test_the_dashboards_show_only_what_happens(prometheus, hosts):
+def test_the_dashboards_display_only_real_events(prometheus, hosts):
     coordinator, _, web = set_up(hosts)
     eventually(lambda: check_top_panels(coordinator, web))
-    shown = {title: panels.shown(coordinator, title, legend) for title, legend in panels.queries()}
-    assert shown["Calls"].keys() == SERVICES.keys()
-    assert shown["TCP traffic"].keys() == {"response demo-tcp"}
-    assert [shown["Findings"], shown["Retries"], shown["Firing alerts"]] == [{}, {}, {"": 0}]
+    values = {title: panels.values(coordinator, title, legend) for title, legend in panels.queries()}
+    assert values["Calls"].keys() == SERVICES.keys()
+    assert values["TCP traffic"].keys() == {"response demo-tcp"}
+    assert [values["Findings"], values["Retries"], values["Firing alerts"]] == [{}, {}, {"": 0}]
 
     coordinator.stop("node", signal.SIGKILL)
-    wait_for(lambda: panels.shown(coordinator, "Firing alerts") == {"": 1}, "the alert counts", 90, pause=2)
-    assert panels.shown(coordinator, "Healthy instances") == dict.fromkeys(SERVICES, 0)
-    assert panels.shown(coordinator, "Calls") == dict.fromkeys(SERVICES, 0)
-    assert panels.shown(coordinator, "Resident memory") == {"c": 0, "app": 0, "web": 0}
+    wait_for(lambda: panels.values(coordinator, "Firing alerts") == {"": 1}, "the alert counts", 90, interval=2)
+    assert panels.values(coordinator, "Healthy instances") == dict.fromkeys(SERVICES, 0)
+    assert panels.values(coordinator, "Calls") == dict.fromkeys(SERVICES, 0)
+    assert panels.values(coordinator, "Resident memory") == {"c": 0, "app": 0, "web": 0}
 
 
 def test_a_firewall_at_the_node_of_prometheus_pages_once(prometheus, hosts):
@@ -192,9 +200,11 @@ def test_a_firewall_at_the_node_of_prometheus_pages_once(prometheus, hosts):
     await_reports(coordinator, {("c", "cut_off"), ("c", "P2pNodeCutOff")})
     assert served(web) == set(SERVICES.values())
     alerts = json.loads(coordinator.run("curl -fsS http://127.0.0.1:9090/api/v1/alerts"))["data"]["alerts"]
-    assert [it["labels"]["alertname"] for it in alerts if it["labels"]["severity"] == "critical"] == ["P2pNodeCutOff"]
+    assert [alert["labels"]["alertname"] for alert in alerts if alert["labels"]["severity"] == "critical"] == [
+        "P2pNodeCutOff"
+    ]
     for title in "Success rate", "Healthy instances":
-        wait_for(lambda title=title: not panels.shown(coordinator, title), f"{title} is unknown", pause=2)
+        wait_for(lambda title=title: not panels.values(coordinator, title), f"{title} is unknown", interval=2)
 
 
 @pytest.mark.parametrize("outage", OUTAGES)

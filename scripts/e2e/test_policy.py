@@ -79,7 +79,7 @@ def test_disallowing_tokens_names_the_subjects_that_remain(binaries, tmp_path):
     rule = {"methods": ["shop.Stock/*"], "allow": ["token", "ci-bot", "workload:shop"]}
     policy.write_text(f"default: deny\nworkloads: {{shop: {{nodes: [w]}}}}\naccess:\n  - {json.dumps(rule)}\n")
     command = [binaries / "p2pctl", "policy", "disallow", "shop.Stock", "--caller=token", "--file", policy]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "ci-bot may still call" in said and "shop may still" not in said
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert "ci-bot may still call" in output and "shop may still" not in output
     command[2:5] = "allow", "shop.Stock", "--caller=token:ci"
     assert "write --caller ci" in subprocess.run(command, capture_output=True, text=True, check=True).stderr

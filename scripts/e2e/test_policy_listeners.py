@@ -52,7 +52,7 @@ def listeners(site, node="entry"):
 
 def findings(site):
     doctor = site.cluster.attempt("doctor", "-o", "json", at=site.nodes["hub"].address)
-    return [it for it in json.loads(doctor.stdout)["items"] if it["check"] == "node_impaired"]
+    return [finding for finding in json.loads(doctor.stdout)["items"] if finding["check"] == "node_impaired"]
 
 
 def is_free(port):
@@ -63,10 +63,10 @@ def is_free(port):
 
 def move_into_policy(site):
     declare(site, ("entry", site.port))
-    assert [it["from_policy"] for it in listeners(site)] == [False]
-    said = site.p2pctl("entry", "listeners", "remove", "db", "--file", "entry.yaml")
-    assert "now comes from the cluster's policy" in said
-    assert [(it["from_policy"], it["open"]) for it in listeners(site)] == [(True, True)]
+    assert [listener["from_policy"] for listener in listeners(site)] == [False]
+    output = site.p2pctl("entry", "listeners", "remove", "db", "--file", "entry.yaml")
+    assert "now comes from the cluster's policy" in output
+    assert [(listener["from_policy"], listener["open"]) for listener in listeners(site)] == [(True, True)]
 
 
 @pytest.mark.smoke
@@ -115,11 +115,14 @@ def test_a_stored_socket_stays_until_the_node_knows_the_policy(site):
 
     for name in "hub", "provider":
         site.managers[name].start_again(site.nodes[name])
-    wait_for(lambda: any(it["open"] and it["providers"] for it in listeners(site)), "the listener is open again")
+    wait_for(
+        lambda: any(listener["open"] and listener["providers"] for listener in listeners(site)),
+        "the listener is open again",
+    )
     assert_carries(*site.connect())
 
 
-def test_a_port_that_the_host_does_not_give_up_is_a_finding_for_that_host_alone(site):
+def test_a_port_that_the_host_does_not_give_up_is_a_finding_only_for_that_host(site):
     connection = site.connect()
     busy, other = free_ports(2)
     upstream = site.server.getsockname()[1]
@@ -134,14 +137,14 @@ def test_a_port_that_the_host_does_not_give_up_is_a_finding_for_that_host_alone(
         assert "p2pctl config reload" in finding["fix"]
         site.p2pctl("entry", "config", "reload")
         site.restart("entry")
-        assert [it["open"] for it in listeners(site)] == [True, False, True]
+        assert [listener["open"] for listener in listeners(site)] == [True, False, True]
     assert_stays_free(busy)
     site.restart("entry")
     assert is_free(busy)
     site.p2pctl("entry", "config", "reload")
-    assert all(it["open"] for it in listeners(site))
+    assert all(listener["open"] for listener in listeners(site))
     site.restart("entry")
-    assert all(it["open"] for it in listeners(site))
+    assert all(listener["open"] for listener in listeners(site))
     assert findings(site) == []
     assert_carries(*connection)
 
@@ -155,7 +158,7 @@ def test_a_port_that_the_host_does_not_give_up_is_a_finding_for_that_host_alone(
     assert "policy_listener_ports" in listeners(site)[1]["problem"]
     site.configure("entry", **ALL_PORTS)
     site.p2pctl("entry", "config", "reload")
-    wait_for(lambda: all(it["open"] for it in listeners(site)), "the node opens the port again")
+    wait_for(lambda: all(listener["open"] for listener in listeners(site)), "the node opens the port again")
 
 
 def test_only_a_change_of_its_own_entry_lets_a_listener_try_a_taken_port_again(site: TcpMesh) -> None:
@@ -165,7 +168,7 @@ def test_only_a_change_of_its_own_entry_lets_a_listener_try_a_taken_port_again(s
     declare(site, ("hub", busy), ("entry", other))
     assert_stays_free(busy)
     site.apply(f"{ACCESS}listeners: [{{service: cache, listen: {busy}, nodes: [hub]}}]\n")
-    assert [it["open"] for it in listeners(site, "hub")] == [True]
+    assert [listener["open"] for listener in listeners(site, "hub")] == [True]
 
 
 def test_a_port_in_time_wait_is_not_another_programs(site: TcpMesh) -> None:
@@ -174,14 +177,14 @@ def test_a_port_in_time_wait_is_not_another_programs(site: TcpMesh) -> None:
         with socket.create_connection(("127.0.0.1", port)):
             server.accept()[0].close()
     declare(site, ("entry", port))
-    assert all(it["open"] for it in listeners(site))
+    assert all(listener["open"] for listener in listeners(site))
 
 
 def test_a_node_that_has_opted_out_does_not_count(site: TcpMesh) -> None:
     site.configure("entry", policy_listener_ports=[])
     site.p2pctl("entry", "config", "reload")
     declare(site, ("entry", site.server.getsockname()[1]))
-    assert [it["from_policy"] for it in listeners(site)] == [False]
+    assert [listener["from_policy"] for listener in listeners(site)] == [False]
 
 
 def test_the_port_of_a_health_url_is_no_listener(site: TcpMesh) -> None:

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from harness import servers
-from harness.process import PATIENCE, free_ports, is_open, wait_for
+from harness.process import TIMEOUT, free_ports, is_open, wait_for
 
 from .support.findings import stats
 from .support.node_pair import start_pair
@@ -55,7 +55,7 @@ class ServerProcess:
     def __init__(self, pair, stack, name, command, stop_signal=signal.SIGTERM):
         self.cluster, self.name, self.stop_signal = pair.cluster, name, stop_signal
         (self.port,) = free_ports(1)
-        self.command = [str(word).replace("PORT", str(self.port)) for word in command]
+        self.command = [str(argument).replace("PORT", str(self.port)) for argument in command]
         stack.callback(self.stop)
         self.start()
 
@@ -103,11 +103,13 @@ def query(port):
 
 
 def await_queued(node, count):
-    wait_for(lambda: node.metric("p2p_calls_queued") == count, f"{count} calls wait", pause=0.2)
+    wait_for(lambda: node.metric("p2p_calls_queued") == count, f"{count} calls wait", interval=0.2)
 
 
 def test_ten_deploys_of_each_only_server_fail_no_call(pair, stack, pool):
-    (web, web_port), (db, db_port), (prices, ask) = (it(pair, stack) for it in (gunicorn, postgresql, grpc_server))
+    (web, web_port), (db, db_port), (prices, call_prices) = (
+        start(pair, stack) for start in (gunicorn, postgresql, grpc_server)
+    )
     pair.route(QUEUED)
     done = threading.Event()
     stack.callback(done.set)
@@ -126,7 +128,7 @@ def test_ten_deploys_of_each_only_server_fail_no_call(pair, stack, pool):
             server.start()
             pair.services("enable", server.name, "--wait=20s")
 
-    calls = [lambda: post(web_port) == 204, lambda: query(db_port), lambda: ask(b"", timeout=60) == b""]
+    calls = [lambda: post(web_port) == 204, lambda: query(db_port), lambda: call_prices(b"", timeout=60) == b""]
     clients = [pool.submit(load, call) for call in calls * 2]
     list(pool.map(deploy, [web, db, prices]))
     done.set()
@@ -147,7 +149,7 @@ def test_a_request_waits_for_a_server_that_was_not_drained(pair, stack, pool, he
     requests = [pool.submit(post, port, size) for size in sizes]
     await_queued(pair.entry, 3)
     web.start()
-    assert [it.result() for it in requests] == [204] * 3
+    assert [request.result() for request in requests] == [204] * 3
     assert sorted(map(int, Path("served").read_text().split())) == sizes
 
 
@@ -189,7 +191,7 @@ def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cl
     assert "no instance has taken the call of raw/Connect" in Path(pair.entry.log).read_text()
 
 
-def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, stack, pool):
+def test_a_full_queue_leaves_the_client_capacity_for_other_services(new_cluster, stack, pool):
     pair = start_pair(new_cluster("entry", "provider", calls_max=16, calls_per_client_max=4))
     web, port = gunicorn(pair, stack)
     other = pair.offer("other", web.port, "http")
@@ -200,34 +202,34 @@ def test_a_full_queue_leaves_the_client_room_for_other_services(new_cluster, sta
     assert (post(port), post(other)) == (503, 204)
     assert pair.entry.metric("p2p_calls_refused_total", '{limit="queue"}') == 1
     pair.services("enable", "web")
-    assert [it.result() for it in requests] == [204] * 4
+    assert [request.result() for request in requests] == [204] * 4
     await_queued(pair.entry, 0)
 
 
 def test_large_waiting_calls_stay_within_the_budget_and_block_no_other_on_their_channel(new_cluster, stack):
     budget = 32 << 20
     pair = start_pair(new_cluster("entry", "provider", buffer_max_bytes=budget))
-    prices, ask = grpc_server(pair, stack)
+    prices, call_prices = grpc_server(pair, stack)
     pair.services("register", prices.name, f"--upstream=http://127.0.0.1:{prices.port}", "--namespace=other")
     pair.cluster.p2pctl("policy", "allow", f"other.{prices.name}", "--workload=app", "--providers=provider")
     pair.route(QUEUED)
     pair.services("drain", prices.name)
-    calls = [ask.future(bytes(1 << 20), timeout=120) for _ in range(100)]
+    calls = [call_prices.future(bytes(1 << 20), timeout=120) for _ in range(100)]
     await_queued(pair.entry, len(calls))
-    assert ask(b"", timeout=PATIENCE, metadata=[("p2p-namespace", "other")]) == b""
+    assert call_prices(b"", timeout=TIMEOUT, metadata=[("p2p-namespace", "other")]) == b""
     assert 0 < pair.entry.metric("p2p_buffered_bytes") <= budget
     pair.services("enable", prices.name)
     assert [len(call.result()) for call in calls] == [1 << 20] * len(calls)
 
 
 def test_calls_wait_for_a_host_whose_node_starts_before_its_servers(pair, stack, pool):
-    (web, port), (prices, ask) = gunicorn(pair, stack), grpc_server(pair, stack)
+    (web, port), (prices, call_prices) = gunicorn(pair, stack), grpc_server(pair, stack)
     pair.route(QUEUED)
     web.stop()
     prices.stop()
     pair.provider = pair.restart(pair.provider, signal.SIGKILL)
     pair.awaits("shop.Prices", "not_serving")
-    request, call = pool.submit(post, port), ask.future(b"", timeout=60)
+    request, call = pool.submit(post, port), call_prices.future(b"", timeout=60)
     await_queued(pair.entry, 2)
     web.start()
     prices.start()
@@ -235,7 +237,7 @@ def test_calls_wait_for_a_host_whose_node_starts_before_its_servers(pair, stack,
 
 
 class BusyService(Gate):
-    """The HTTP service `web` with two places. It notes the size of each request, and responds once the test lets it."""
+    """The HTTP service `web` with two slots. It records each request's size, and responds once the test lets it."""
 
     def __init__(self, pair, stack):
         super().__init__(stack)
@@ -265,7 +267,7 @@ def test_a_backlog_waits_for_a_busy_server_at_every_entry_node(pair, stack, pool
     await_queued(pair.provider, 1)
     assert "overloaded" not in str(stats(pair))
     web.let_pass(11)
-    assert [it.result() for it in requests] == [204] * 11
+    assert [request.result() for request in requests] == [204] * 11
     assert sorted(first + web.received(9)) == sorted(sizes + [200_001] * 2)
 
 
@@ -277,7 +279,7 @@ def test_a_call_waits_for_a_busy_server_without_a_finding(pair, stack, pool):
     await_queued(pair.entry, 1)
     assert "overloaded" not in str(stats(pair))
     web.let_pass(3)
-    assert [it.result() for it in requests] == [204] * 3
+    assert [request.result() for request in requests] == [204] * 3
 
 
 def test_a_busy_server_without_a_queue_timeout_sheds_its_load(pair, stack, pool):
@@ -285,10 +287,10 @@ def test_a_busy_server_without_a_queue_timeout_sheds_its_load(pair, stack, pool)
     pair.route()
     requests = [pool.submit(post, web.port) for _ in range(2)]
     web.received(2)
-    assert pool.submit(post, web.port).result(PATIENCE / 2) == 503
+    assert pool.submit(post, web.port).result(TIMEOUT / 2) == 503
     assert "overloaded" in str(stats(pair))
     web.let_pass(2)
-    assert [it.result() for it in requests] == [204] * 2
+    assert [request.result() for request in requests] == [204] * 2
 
 
 @pytest.mark.heavy
@@ -304,7 +306,7 @@ def test_a_line_that_does_not_empty_for_a_minute_is_a_finding(pair, stack, pool)
         time.sleep(5)
     assert time.monotonic() - began >= 60 and "have been waiting at entry" in str(stats(pair))
     web.let_pass(6)
-    assert {it.result() for it in requests} == {204}
+    assert {request.result() for request in requests} == {204}
     assert "overloaded" not in str(stats(pair))
 
 
@@ -312,17 +314,17 @@ def test_requests_whose_clients_give_up_are_a_finding_instead_of_being_sent(pair
     web = BusyService(pair, stack)
     pair.services("drain", "web")
     for length, sent in (0, 0), (60_000, 60_000), (1 << 20, 1 << 20), (1 << 20, 500_000):
-        with socket.create_connection(("127.0.0.1", web.port), PATIENCE) as client:
+        with socket.create_connection(("127.0.0.1", web.port), TIMEOUT) as client:
             client.sendall(b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: %d\r\n\r\n" % length + bytes(sent))
             await_queued(pair.entry, 1)
             client.settimeout(0.1)
             with pytest.raises(TimeoutError):
                 client.recv(1)
         await_queued(pair.entry, 0)
-    wait_for(lambda: any(row["failed"] == 4 for row in stats(pair)["rows"]), "four failures", pause=0.5)
+    wait_for(lambda: any(row["failed"] == 4 for row in stats(pair)["rows"]), "four failures", interval=0.5)
     assert not [row for row in stats(pair)["rows"] if row["name"] == "provider" and row["calls"]]
     labels = '{kind="service_failing",service="web"}'
-    wait_for(lambda: pair.entry.metrics().get(f"p2p_findings{labels}"), "a finding", 2 * PATIENCE, 1)
+    wait_for(lambda: pair.entry.metrics().get(f"p2p_findings{labels}"), "a finding", 2 * TIMEOUT, 1)
     pair.services("enable", "web")
     web.let_pass()
     assert post(web.port) == 204 and web.received(1) == [4] and web.arrivals.empty()

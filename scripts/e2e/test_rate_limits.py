@@ -1,4 +1,4 @@
-"""Mistakes in `rate_limit_overrides` are named."""
+"""Errors in `rate_limit_overrides` are named."""
 
 import pytest
 

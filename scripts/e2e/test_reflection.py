@@ -41,13 +41,13 @@ def test_a_release_with_incomplete_reflection_takes_its_turns(new_cluster, stack
     shop.awaits("pay.Cards", "new")
 
 
-def test_a_server_that_is_too_busy_to_describe_itself_serves_and_is_asked_again(new_cluster, stack):
+def test_a_server_that_is_too_busy_for_reflection_serves_and_reflection_is_retried(new_cluster, stack):
     server = PayServer(stack, "busy", is_busy=True)
     shop = PayMesh(new_cluster, stack, server.entry("pay.Cards"))
     shop.awaits("pay.Cards", "busy")
     assert "pay.Cards/Do" not in shop.methods()
     server.is_busy = False
-    wait_for(lambda: "pay.Cards/Do" in shop.methods(), "the schema", pause=0.2)
+    wait_for(lambda: "pay.Cards/Do" in shop.methods(), "the schema", interval=0.2)
 
 
 @pytest.mark.smoke

@@ -27,7 +27,7 @@ def register(pair, stack):
     return lambda *flags, **streams: subprocess.run([*command, *flags], text=True, **streams or PIPES).stderr
 
 
-def test_registering_again_names_the_flags_that_restore_what_it_drops(register):
+def test_registering_again_names_the_flags_that_restore_dropped_settings(register):
     flags = ["--lease=1h", "--health-url=http://127.0.0.1:9/primary", "--health-interval=7s", "--max-concurrent=9"]
     flags += ["--source-address=127.0.0.6", "--standby", "--stream-idle-timeout=1h", "--label=site=a b"]
     assert "sees all clients as 127.0.0.6" in register(*flags)
@@ -39,8 +39,8 @@ def test_registering_again_names_the_flags_that_restore_what_it_drops(register):
     assert "Secret" not in register() + register("--yes")
 
 
-def test_a_terminal_is_asked_before_a_health_url_is_dropped(register, stack):
-    keyboard, terminal = (stack.enter_context(os.fdopen(it, "wb", buffering=0)) for it in os.openpty())
+def test_dropping_a_health_url_prompts_at_a_terminal(register, stack):
+    keyboard, terminal = (stack.enter_context(os.fdopen(descriptor, "wb", buffering=0)) for descriptor in os.openpty())
 
     def has_url_after(typed, *flags):
         register("--health-url=http://127.0.0.1:9/primary")
@@ -98,7 +98,7 @@ def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair
     assert "add --standby" in register()
 
 
-def test_a_disallow_that_takes_nothing_away_ends_with_what_was_meant(pair, register):
+def test_a_disallow_that_removes_nothing_ends_with_a_suggestion(pair, register):
     def last_line(*arguments):
         command = [*pair.cluster.as_admin(), "policy"]
         return subprocess.run([*command, *arguments], text=True, check=True, **PIPES).stderr.splitlines()[-1:]

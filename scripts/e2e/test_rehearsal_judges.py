@@ -34,8 +34,8 @@ def host_folder(tmp_path, monkeypatch):
 )
 def test_a_failure_needs_a_reason_and_a_denied_caller_must_fail(user, kind, error, at, is_sound):
     ledger = Ledger()
-    ledger.may_fail.append(Window("no database", lambda it: it.kind == "sql", 10, 20))
-    ledger.must_fail.append(Window("no rule", lambda it: it.user == "intern", 0))
+    ledger.may_fail.append(Window("no database", lambda request: request.kind == "sql", 10, 20))
+    ledger.must_fail.append(Window("no rule", lambda request: request.user == "intern", 0))
     ledger.requests.append(Request("web-1", user, kind, "brief", "", error, at, at, at, at + 1))
     assert any(ledger.violations()) != is_sound
 
@@ -51,7 +51,7 @@ def test_a_failure_needs_a_reason_and_a_denied_caller_must_fail(user, kind, erro
         ("c-1", "post", 105, False),
     ],
 )
-def test_a_crash_excuses_only_what_was_in_flight_or_has_no_other_way(crashed, kind, start, is_excused, monkeypatch):
+def test_a_crash_excuses_only_requests_in_flight_or_without_another_path(crashed, kind, start, is_excused, monkeypatch):
     hosts = {}
 
     def host(name, _number, behind_nat):
@@ -61,7 +61,7 @@ def test_a_crash_excuses_only_what_was_in_flight_or_has_no_other_way(crashed, ki
 
     monkeypatch.setattr("company.Host", host)
     company = Company(Ledger())
-    company.providers = {it: [company.primary, company.standby] for it in company.providers}
+    company.providers = {provider: [company.primary, company.standby] for provider in company.providers}
     request = Request("web-1", "shop", kind, "brief", "", "reset", start, start, start, start + 2)
     at_the_crash = company.as_it_is()
     company.primary, company.standby = company.standby, company.primary
@@ -93,7 +93,7 @@ def test_an_alarm_needs_a_fault_of_its_subject(subject, is_alert, start, end, is
     alarms = Alarms(Ledger(), [], None)
     alarms.sampled_at = time.monotonic()
     alarms.faults.append(Fault(("db.orders",), 100, 200))
-    alarms.seen.append(Alarm("failing", subject, is_alert, "", start, end))
+    alarms.history.append(Alarm("failing", subject, is_alert, "", start, end))
     assert any(alarms.violations()) != is_sound
 
 
@@ -110,7 +110,7 @@ def test_an_alert_may_outlast_its_fault_by_the_range_of_its_rule(alert, end, is_
     alarms = Alarms(Ledger(), [], None)
     alarms.sampled_at = time.monotonic()
     alarms.faults.append(Fault(("db.orders",), 100, 200))
-    alarms.seen.append(Alarm(alert, "db.orders", True, "", 210, end))
+    alarms.history.append(Alarm(alert, "db.orders", True, "", 210, end))
     assert any(alarms.violations()) != is_sound
 
 
@@ -119,14 +119,14 @@ def test_a_false_finding_must_not_recur(starts, is_sound):
     alarms = Alarms(Ledger(), [], None)
     alarms.sampled_at = time.monotonic()
     alarms.faults.append(Fault(("db.orders",), 100, 200))
-    alarms.seen += [Alarm("failing", "db.orders", False, "", it, it + 1) for it in starts]
+    alarms.history += [Alarm("failing", "db.orders", False, "", start, start + 1) for start in starts]
     assert any(alarms.violations()) != is_sound
 
 
 def test_another_alert_does_not_stand_in_for_the_right_one():
     alarms = Alarms(Ledger(), [], None)
     alarms.faults.append(Fault(("db.orders",), -100))
-    alarms.seen.append(Alarm("P2pServiceSlow", "db.orders", True, "", 1, 2))
+    alarms.history.append(Alarm("P2pServiceSlow", "db.orders", True, "", 1, 2))
     with pytest.raises(Trouble, match="P2pNoProvider names"):
         alarms.await_alert("db.orders", "P2pNoProvider")
 
@@ -146,18 +146,20 @@ def test_steady_growth_is_a_leak_despite_restarts(name, life, monkeypatch):
     monkeypatch.setattr("levels.threading", MagicMock())
     levels = Levels(MagicMock(nodes={}))
     for group in *levels.groups, CLUSTER:
-        levels.samples.update({(group, it): [0] * 48 for it in (*TOLERANCES, *CONNECTIONS, *CLUSTER_TOLERANCES)})
-        levels.samples[group, STARTED] = [it // life for it in range(48)]
+        levels.samples.update({(group, name): [0] * 48 for name in (*TOLERANCES, *CONNECTIONS, *CLUSTER_TOLERANCES)})
+        levels.samples[group, STARTED] = [sample // life for sample in range(48)]
     assert not any(levels.violations())
     step = (TOLERANCES | CLUSTER_TOLERANCES)[name] / 12
-    levels.samples["the coordinators" if name in TOLERANCES else CLUSTER, name] = [it % life * step for it in range(48)]
+    levels.samples["the coordinators" if name in TOLERANCES else CLUSTER, name] = [
+        sample % life * step for sample in range(48)
+    ]
     assert next(levels.violations()).startswith(name)
 
 
 @pytest.mark.parametrize("lives", [4, 8])
 @pytest.mark.parametrize(("leak_mib", "is_leak"), [(0, False), (0.33, True)])
 def test_warm_up_after_each_restart_is_no_leak_and_hides_none(lives, leak_mib, is_leak, monkeypatch):
-    # The first samples of a real node with eight call threads, in MiB. One that keeps running stays at 84.
+    # The first samples of a real node with eight call threads, in MiB. A node that keeps running stays at 84.
     warm_up = [73.4, 75.0, 75.5, 77.9, 79.1, 79.4, 79.3, 79.7, 80.2, 80.3, 81.4, 81.2, 81.8, 81.7, 82.1, 82.9]
     name = "process_resident_memory_bytes"
     monkeypatch.setattr("levels.threading", MagicMock())
@@ -192,10 +194,10 @@ def test_only_series_of_initial_labels_may_return_after_each_restart(series, is_
     monkeypatch.setattr("levels.threading", MagicMock())
     levels = Levels(MagicMock(nodes={}))
     host = MagicMock()
-    initial = ["p2p_certificate_expiry_timestamp_seconds", *(f'requests{{method="{it}"}}' for it in range(72))]
+    initial = ["p2p_certificate_expiry_timestamp_seconds", *(f'requests{{method="{number}"}}' for number in range(72))]
     for life in range(5):
         for age in range(24):
-            added = [series.replace("LIFE", str(life)).replace("NUMBER", str(it)) for it in range(3 * age)]
+            added = [series.replace("LIFE", str(life)).replace("NUMBER", str(number)) for number in range(3 * age)]
             host.metrics.return_value = dict.fromkeys(initial + added, 0) | {STARTED: life}
             levels.samples["web-1", "series"].append(levels.sample(host)["series"])
             levels.samples["web-1", STARTED].append(life)

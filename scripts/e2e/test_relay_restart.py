@@ -81,14 +81,14 @@ def test_a_relay_does_not_wait_for_the_gossip_of_nodes_that_hear_late_of_its_sto
     service = {"name": "api", "protocol": "http", "upstream": f"http://127.0.0.1:{server.getsockname()[1]}"}
     relay = mesh.start("entry", {"listeners": [listener], "services": [service | {"health": "tcp"}]})
     mesh.allow("api", ["entry"], "--providers=entry")
-    nodes = [mesh.cluster.start(it, settings=OUTBOUND_ONLY) for it in "abcdef"]
-    wait_for(lambda: relay.metric("p2p_relay_tunnels") >= 15, "tunnels between all", pause=0.5)
-    # An unanswered request keeps the relay in its first step, until half of the nodes are frozen.
+    nodes = [mesh.cluster.start(name, settings=OUTBOUND_ONLY) for name in "abcdef"]
+    wait_for(lambda: relay.metric("p2p_relay_tunnels") >= 15, "tunnels between all", interval=0.5)
+    # A pending request keeps the relay in its first step, until half of the nodes are frozen.
     with closing(HTTPConnection("127.0.0.1", port)) as client:
         client.request("POST", "/")
-        wait_for(lambda: relay.metric("p2p_upstream_calls_in_flight", '{service="api"}'), "the request", pause=0.2)
+        wait_for(lambda: relay.metric("p2p_upstream_calls_in_flight", '{service="api"}'), "the request", interval=0.2)
         relay.child.terminate()
-        # Meanwhile it asks the nodes for their calls.
+        # Meanwhile the relay queries the nodes for their calls.
         with pytest.raises(subprocess.TimeoutExpired):
             relay.child.wait(3)
         for node in nodes[::2]:

@@ -39,7 +39,7 @@ def await_replication(replicas):
         info = host.run(f"{REDIS_CLI} -h {ip} info replication")
         return "master_link_status:up" in info or "state=online" in info
 
-    wait_for(lambda: all(is_in_sync(host, ip) for ip, host in replicas.items()), "replication", ELECTION, pause=1)
+    wait_for(lambda: all(is_in_sync(host, ip) for ip, host in replicas.items()), "replication", ELECTION, interval=1)
 
 
 class Mongo:
@@ -74,7 +74,7 @@ class Sentinel:
         def knows_all(host, ip):
             return "slaves=2,sentinels=3" in host.run(f"{REDIS_CLI} -h {ip} -p 26379 info sentinel")
 
-        wait_for(lambda: all(knows_all(host, ip) for ip, host in replicas.items()), "the Sentinels meet", pause=1)
+        wait_for(lambda: all(knows_all(host, ip) for ip, host in replicas.items()), "the Sentinels meet", interval=1)
 
 
 class Cluster:
@@ -106,8 +106,8 @@ def table_of(recipe, replicas):
     section = Path(ROOT, "docs/replicas.md").read_text().partition(f"### {recipe.heading}")[2]
     rows = section.split("```")[1].removeprefix("yaml")
     own = (
-        rows.replace("127.77.1.1", ip).replace(".r1", f".r{ip[-1]}").replace("db-1", it.name)
-        for ip, it in replicas.items()
+        rows.replace("127.77.1.1", ip).replace(".r1", f".r{ip[-1]}").replace("db-1", replica.name)
+        for ip, replica in replicas.items()
     )
     return yaml.safe_load("".join(own))
 
@@ -127,33 +127,33 @@ def test_a_replica_set_outlasts_restarts_a_lost_primary_and_a_cold_start(hosts, 
         recipe.start(host, ip)
     client = f"env REDIS_PASSWORD={PASSWORD} {CLIENT} {type(recipe).__name__.lower()}"
 
-    def ask(what):
-        return wait_for(lambda: web.attempt(f"{client} {what}", "shop").stdout.split(), what, ELECTION, pause=1)
+    def run_client(verb):
+        return wait_for(lambda: web.attempt(f"{client} {verb}", "shop").stdout.split(), verb, ELECTION, interval=1)
 
     def all_serve():
-        members = [it for host in fleet for it in host.members().values()]
+        members = [member for host in fleet for member in host.members().values()]
         return len(members) == len(fleet) ** 2 and all(
-            it["state"] == "alive" and "service_states" not in it for it in members
+            member["state"] == "alive" and "service_states" not in member for member in members
         )
 
-    wait_for(all_serve, "all replicas serve", pause=0.5)
+    wait_for(all_serve, "all replicas serve", interval=0.5)
     recipe.form(replicas)
-    ask("count")
-    first = ask("primary")
+    run_client("count")
+    first = run_client("primary")
     writer = web.start("writer", f"{client} write", "shop", ready="wrote")
     for host in fleet:
         host.restart_node()
-        wait_for(all_serve, f"{host.name} is back", pause=0.5)
-    [count] = ask("count")
+        wait_for(all_serve, f"{host.name} is back", interval=0.5)
+    [count] = run_client("count")
     web.await_output("writer", f"wrote {int(count) + 10}\n")
     assert writer.alive()
     web.stop("writer")
-    assert ask("primary") == first
+    assert run_client("primary") == first
     assert [host.metrics()["p2p_tcp_restart_resets_total"] for host in fleet] == [0] * len(fleet)
 
     replicas[first[0]].stop(f"server-{first[0]}", signal.SIGKILL)
-    wait_for(lambda: ask("primary")[0] != first[0], "an election", ELECTION, pause=2)
-    assert int(ask("count")[0]) > int(count)
+    wait_for(lambda: run_client("primary")[0] != first[0], "an election", ELECTION, interval=2)
+    assert int(run_client("count")[0]) > int(count)
 
     for host in fleet:
         for name in set(host.processes) - {"init"}:
@@ -162,5 +162,5 @@ def test_a_replica_set_outlasts_restarts_a_lost_primary_and_a_cold_start(hosts, 
         recipe.start(host, ip)
     for host in reversed(fleet):
         host.start_node()
-    wait_for(all_serve, "all return", pause=0.5)
-    assert int(ask("count")[0]) > int(count)
+    wait_for(all_serve, "all return", interval=0.5)
+    assert int(run_client("count")[0]) > int(count)

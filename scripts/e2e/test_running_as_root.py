@@ -27,7 +27,7 @@ def precious(name):
 
 
 def fingerprint():
-    return {it: (it.read_bytes(), it.stat().st_uid, it.stat().st_mode) for it in Path("roots").iterdir()}
+    return {path: (path.read_bytes(), path.stat().st_uid, path.stat().st_mode) for path in Path("roots").iterdir()}
 
 
 def as_user_links(path, target, is_hard=False):
@@ -48,9 +48,9 @@ def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster,
         wait_for(lambda: node.child.poll() is not None or " listening " in Path(node.log).read_text(), "a start")
         for line in f"policy default {default}", "token revoke --subject ann", "rpc call p2p.v1.SystemService/Examine":
             with suppress(Trouble):
-                said = cluster.p2pctl(*line.split(), at=node.address)
+                output = cluster.p2pctl(*line.split(), at=node.address)
                 with open(node.log, "a") as log:
-                    log.write(said)
+                    log.write(output)
         node.stop()
         return Path(node.log).read_text()
 
@@ -59,7 +59,7 @@ def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster,
     run("install", "-d", "-m", "700", "-o", str(USER), state)
     run_node("allow")
     written_in_place = {"lock", "audit.jsonl", "access.jsonl", "policy_held", "jwt_blacklist.json.journal"}
-    names = {it.name for it in state.iterdir()}
+    names = {path.name for path in state.iterdir()}
     assert names > written_in_place
     run("cp", "-a", state, "clean")
     for name in sorted(names | {".examined.tmp", ".gossip_state.json.tmp"}):
@@ -67,13 +67,13 @@ def test_a_run_as_root_changes_nothing_through_the_link_of_any_file(new_cluster,
         as_user_links(state / name, precious(name), is_hard)
         before = fingerprint()
         is_refused = subprocess.call(["p2p-node", "--config=c.yaml", "--check"]) != 0
-        said = run_node("deny")
-        assert is_refused == (" listening " not in said or name == "access.jsonl"), name
+        output = run_node("deny")
+        assert is_refused == (" listening " not in output or name == "access.jsonl"), name
         assert fingerprint() == before, name
         if name.endswith(".journal") and not is_hard:
-            assert f"{name}.corrupt-" in said
+            assert f"{name}.corrupt-" in output
         elif name in written_in_place | {".examined.tmp"}:
-            assert f"{state / name} is a {'hard' if is_hard else 'symbolic'} link" in said
+            assert f"{state / name} is a {'hard' if is_hard else 'symbolic'} link" in output
 
 
 @pytest.mark.namespaces
@@ -109,13 +109,13 @@ def test_root_on_a_worker_gets_advice_that_helps(hosts):
     first, worker = hosts("c", "w")
     first.run("p2pctl policy default allow")
     register = f"p2pctl services register db --upstream tcp://{worker.address}:5432"
-    said = refusal(worker, register)
-    assert "not on loopback" in said and "--cert" not in said
-    worker.run(said.split("`")[1])
+    output = refusal(worker, register)
+    assert "not on loopback" in output and "--cert" not in output
+    worker.run(output.split("`")[1])
     worker.run(register)
     assert "admits nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
-    said = refusal(worker, "p2pctl policy allow db --caller admin")
-    assert "on a coordinator's host" in said and "CA certificate" not in said
+    output = refusal(worker, "p2pctl policy allow db --caller admin")
+    assert "on a coordinator's host" in output and "CA certificate" not in output
 
 
 @pytest.mark.smoke
@@ -130,7 +130,7 @@ def test_a_run_as_root_leaves_its_files_to_the_unit(hosts):
     host.start("by-hand", "p2p-node --config /etc/p2p/node.yaml", "root", ready="listening")
     host.run("p2pctl policy default allow")
     host.stop("by-hand")
-    assert {it.owner() for it in state.iterdir()} == {"p2p"}
+    assert {path.owner() for path in state.iterdir()} == {"p2p"}
     host.start_node()
 
 
@@ -141,4 +141,4 @@ def test_a_first_run_as_root_leaves_its_directories_to_the_owner(binaries, tmp_p
     with coordinator(binaries, tmp_path):
         pass
     assert (tmp_path / "certs/ca_key.pem").exists() and list(tmp_path.glob("data/**/lock"))
-    assert {it.name for it in tmp_path.rglob("*") if it.stat().st_uid == 0} == {"coordinator.yaml", "log"}
+    assert {path.name for path in tmp_path.rglob("*") if path.stat().st_uid == 0} == {"coordinator.yaml", "log"}

@@ -51,15 +51,15 @@ def caller(cluster: Cluster, entry: Node, name: str) -> Iterator[None]:
 
 
 def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[str], None]) -> None:
-    def worst(by: str) -> dict[str, str]:
-        rows = json.loads(run(*p2pctl, "services", "stats", "--by", by, "-o", "json"))["items"]
+    def worst(grouping: str) -> dict[str, str]:
+        rows = json.loads(run(*p2pctl, "services", "stats", "--by", grouping, "-o", "json"))["items"]
         return {row["name"]: f"{row['problem']}: {row['why']}" for row in rows if row["problem"]}
 
     start_caller("web")
-    wait_for(lambda: "it is ejected" in worst("instance").get(BROKEN, ""), "stats names the instance", pause=0.5)
+    wait_for(lambda: "it is ejected" in worst("instance").get(BROKEN, ""), "stats names the instance", interval=0.5)
     # Only now, or its failures could outweigh its slowness.
     start_caller(SLOW)
-    wait_for(lambda: worst("caller").get(SLOW, "").startswith("slow"), "stats names the caller", pause=0.5)
+    wait_for(lambda: worst("caller").get(SLOW, "").startswith("slow"), "stats names the caller", interval=0.5)
     assert list(worst("instance")) == [BROKEN], "the instances with a problem"
     for arguments in ["services", "stats", SERVICE, "--by", "instance"], ["top", "--once"]:
         text = run(*p2pctl, *arguments)
@@ -75,7 +75,7 @@ def check_commands(cluster: Cluster, p2pctl: list[str], start_caller: Callable[[
     slow = cluster.run("slow", [*p2pctl, "rpc", "tap", "--slower-than", "700ms", "--caller", SLOW])
     # An ejected instance gets a trial call every 20 s at the latest.
     for tap, text in (errors, f"entry > {BROKEN}"), (slow, f"{SLOW} > entry"):
-        tap.await_output(text, patience=60)
+        tap.await_output(text, timeout=60)
         print(Path(tap.log).read_text().splitlines()[-1])
         assert SECRET not in Path(tap.log).read_text(), "a message or metadata in the tap"
     assert "INTERNAL by service" in Path(errors.log).read_text(), "who gave the status"
@@ -85,21 +85,21 @@ def check_page(cluster: Cluster, node: Node) -> None:
     scopes = ["--scope=p2p.v1.ClusterService/*", "--scope=p2p.v1.InsightService/GetStats"]
     with Browser() as browser:
 
-        def shows(selector: str, *texts: str) -> None:
-            wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector} shows {texts}")
+        def await_texts(selector: str, *texts: str) -> None:
+            wait_for(lambda: all(text in (browser.text(selector) or "") for text in texts), f"{selector} shows {texts}")
 
         browser.look(1280, 860)
         browser.open(f"https://localhost:{node.port}/ui")
         wait_for(lambda: browser.text("#door"), "the page")
         browser.type("#token", cluster.p2pctl("token", "issue", "--subject=viewer", *scopes) + "\n")
-        shows("#services", SERVICE, "2 of 3", BROKEN)
+        await_texts("#services", SERVICE, "2 of 3", BROKEN)
         assert browser.text("#health") == "degraded", "the page's verdict"
         edges = browser.run(
             "return [...document.querySelectorAll('#graph :is(.suspect, .down)')].map(it => it.textContent)"
         )
         assert any(edge.startswith(f"{SLOW} → {SERVICE}") for edge in edges), f"the slow edge among {edges}"
         browser.click(f'[data-service="{SERVICE}"]')
-        shows("#detail", BROKEN, "INTERNAL", SLOW)
+        await_texts("#detail", BROKEN, "INTERNAL", SLOW)
         assert [line for line in browser.complaints() if "401" not in line] == [], "the console"
 
 

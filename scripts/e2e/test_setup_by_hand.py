@@ -21,8 +21,8 @@ def cluster(new_cluster):
 @pytest.mark.parametrize("folder", ["", "certs/"])
 @pytest.mark.parametrize("is_node_first", [True, False])
 def test_the_first_steps_work_in_either_order(binaries, tmp_path, stack, folder, is_node_first):
-    def p2pctl(*words):
-        return subprocess.call([binaries / "p2pctl", *words], cwd=tmp_path) == 0
+    def p2pctl(*arguments):
+        return subprocess.call([binaries / "p2pctl", *arguments], cwd=tmp_path) == 0
 
     os.environ["XDG_CONFIG_HOME"] = str(tmp_path)
     config = shutil.copy(Path(ROOT, "config/coordinator.yaml"), tmp_path)
@@ -77,7 +77,7 @@ def test_the_first_steps_form_a_cluster_in_either_order(cluster, generate, scrip
         run(*generate.split(), cwd=folder)
     _, worker = start_in_folder(cluster, folder, "config/worker.yaml", f"coordinator_addresses=[{seed}]")
     nodes = ["p2pctl", "--context=p2p-core", f"--endpoint={worker}", "cluster", "nodes"]
-    wait_for(lambda: "coordinator-1" in run(*nodes), "one cluster", pause=0.2)
+    wait_for(lambda: "coordinator-1" in run(*nodes), "one cluster", interval=0.2)
     assert len(list(folder.rglob("ca_key.pem"))) == 1
 
 
@@ -95,6 +95,6 @@ def test_generate_replaces_only_its_own_copy_of_the_worker(cluster):
     assert b"Leave out --cluster-id" in other.stderr
     shutil.copy(cluster.certificate("ca"), folder / "certs")
     foreign = key.read_text()
-    said = subprocess.run([*generate, "--force"], cwd=folder, capture_output=True, text=True, check=True).stderr
-    assert "another ca_cert.pem" in said
+    output = subprocess.run([*generate, "--force"], cwd=folder, capture_output=True, text=True, check=True).stderr
+    assert "another ca_cert.pem" in output
     assert key.read_text() == foreign

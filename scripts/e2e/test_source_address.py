@@ -45,11 +45,11 @@ def awaits(client, line, text):
         done = client.attempt(line, "shop")
         return text in done.stdout + done.stderr
 
-    wait_for(has_text, f"{line} prints {text!r}", pause=0.2)
+    wait_for(has_text, f"{line} prints {text!r}", interval=0.2)
 
 
 @pytest.mark.smoke
-def test_postgresql_asks_a_remote_client_for_its_password(offer, stack):
+def test_postgresql_requires_a_password_from_a_remote_client(offer, stack):
     db, web, register_and_allow = offer
     db.run("install -d -o dba data")
     db.run("initdb --no-sync --username=postgres --locale=C data", "dba")
@@ -102,7 +102,7 @@ def test_nginx_keeps_its_local_pages_from_a_remote_client(offer):
 
 @pytest.fixture
 def register(new_cluster):
-    """Registers a server at a node whose host has no address yet, and returns the notes."""
+    """Registers a server at a node whose host has no address yet, and returns the standard error."""
     if not namespaces.is_inside():
         return None
     run("ip", "link", "set", "lo", "up")
@@ -119,8 +119,8 @@ def test_pooled_connections_follow_the_address_of_the_host(register, stack):
         return SERVING
 
     port = serve_grpc(stack, {"grpc.health.v1.Health/Check": check})
-    notes = register("shop.Orders", f"--upstream=http://127.0.0.1:{port}", "--health-interval=100ms")
-    assert "as 127.0.0.1, and may trust them as local" in notes and peers[-1] == "127.0.0.1"
+    stderr = register("shop.Orders", f"--upstream=http://127.0.0.1:{port}", "--health-interval=100ms")
+    assert "as 127.0.0.1, and may trust them as local" in stderr and peers[-1] == "127.0.0.1"
 
     run("ip", "address", "add", "10.7.0.5/32", "dev", "lo")
     wait_for(lambda: peers[-1] == "10.7.0.5", "the node leaves loopback")
@@ -153,6 +153,6 @@ def test_the_port_check_names_a_firewall_that_accepts_only_loopback(register, st
     port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
     rule = f"type filter hook input priority 0; tcp dport {port} ip saddr != 127.0.0.0/8 {verdict};"
     run("nft", f"add table inet host {{ chain input {{ {rule} }}; }}")
-    notes = register("db", f"--upstream=tcp://127.0.0.1:{port}")
-    assert "not serving" in notes and "firewall" in notes
-    assert ("IPAddressAllow=localhost" in notes) == (verdict == "drop")
+    stderr = register("db", f"--upstream=tcp://127.0.0.1:{port}")
+    assert "not serving" in stderr and "firewall" in stderr
+    assert ("IPAddressAllow=localhost" in stderr) == (verdict == "drop")

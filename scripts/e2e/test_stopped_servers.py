@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.process import PATIENCE, free_ports, run, wait_for
+from harness.process import TIMEOUT, free_ports, run, wait_for
 
 from .support.node_pair import start_pair
 
@@ -14,7 +14,7 @@ SERVER_PORT = 50_000
 
 
 def is_refused(port):
-    with suppress(ConnectionResetError), socket.create_connection(("127.0.0.1", port), PATIENCE) as client:
+    with suppress(ConnectionResetError), socket.create_connection(("127.0.0.1", port), TIMEOUT) as client:
         client.recv(1)
         return False
     return True
@@ -37,8 +37,8 @@ def test_a_tcp_server_is_reached_as_soon_as_its_port_is_open(pair, is_local):
     port, listener = offer_closed_port(pair)
     for _ in range(3):
         with socket.create_server(("127.0.0.1", port)) as server:
-            server.settimeout(PATIENCE)
-            with socket.create_connection(("127.0.0.1", listener), PATIENCE) as client, server.accept()[0] as accepted:
+            server.settimeout(TIMEOUT)
+            with socket.create_connection(("127.0.0.1", listener), TIMEOUT) as client, server.accept()[0] as accepted:
                 accepted.sendall(b"!")
                 assert client.recv(1) == b"!"
         pair.awaits("db", "not_serving")

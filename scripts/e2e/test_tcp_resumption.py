@@ -118,7 +118,7 @@ def test_a_program_that_resets_meanwhile_ends_nothing_cleanly(new_cluster, stack
 
 
 @pytest.mark.parametrize("change", ["policy", "eviction", "listener", "upstream", "removal"])
-def test_what_is_taken_away_meanwhile_carries_nothing_more(new_cluster, stack, change):
+def test_a_connection_whose_access_is_withdrawn_meanwhile_carries_no_more_data(new_cluster, stack, change):
     site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     restarted = "entry" if change in ("listener", "policy") else "provider"
@@ -134,7 +134,7 @@ def test_what_is_taken_away_meanwhile_carries_nothing_more(new_cluster, stack, c
             moved = site.service | {"upstream": f"tcp://127.0.0.1:{free_ports(1)[0]}", "health": "none"}
             site.configure("provider", services=[moved] * (change == "upstream"))
     assert_reset(client)
-    # A provider that nobody tells keeps its socket until that expires.
+    # A provider that is not notified keeps its socket until the socket expires.
     server.setblocking(False)
     with pytest.raises((ConnectionResetError, BlockingIOError)):
         server.recv(1)
@@ -204,7 +204,7 @@ def test_a_peer_of_the_latest_release_resumes_a_connection(new_cluster, stack, r
     assert_carries(client, server)
 
 
-def test_a_rollback_delivers_what_was_sent_meanwhile(new_cluster, stack, released_binaries):
+def test_a_rollback_delivers_the_bytes_sent_meanwhile(new_cluster, stack, released_binaries):
     site = TcpMesh(new_cluster, stack)
     client, server = site.connect()
     with site.away("provider", released_binaries / "p2p-node"):
@@ -214,7 +214,7 @@ def test_a_rollback_delivers_what_was_sent_meanwhile(new_cluster, stack, release
 
 
 @pytest.mark.parametrize("is_entry_old", [False, True])
-def test_a_client_cannot_ask_for_resumption(new_cluster, stack, released_binaries, is_entry_old):
+def test_a_client_cannot_request_resumption(new_cluster, stack, released_binaries, is_entry_old):
     site = TcpMesh(new_cluster, stack, old={"entry": str(released_binaries / "p2p-node")} if is_entry_old else None)
     token = site.cluster.p2pctl("token", "issue", "--subject=ann", "--scope=db/*")
     metadata = [("authorization", f"Bearer {token}"), ("p2p-tcp-resume", "1")]
@@ -229,11 +229,11 @@ def test_a_client_cannot_ask_for_resumption(new_cluster, stack, released_binarie
     assert "p2p-tcp-resume" not in headers
 
 
-@pytest.mark.parametrize("mistake", [{"ssl_key_file": "lost.pem"}, {"no_such_key": 1}])
-def test_clients_of_a_node_that_cannot_start_are_refused(new_cluster, stack, mistake):
+@pytest.mark.parametrize("invalid", [{"ssl_key_file": "lost.pem"}, {"no_such_key": 1}])
+def test_clients_of_a_node_that_cannot_start_are_refused(new_cluster, stack, invalid):
     site = TcpMesh(new_cluster, stack)
     with site.away("entry"):
-        site.configure("entry", **mistake)
+        site.configure("entry", **invalid)
     assert site.nodes["entry"].child.wait(TIMEOUT) != 0
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", site.port))
@@ -251,7 +251,7 @@ def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
 
 
 @pytest.mark.parametrize("cause", ["did not detach in time", "listener has changed"])
-def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, cause):
+def test_connections_that_a_restart_resets_are_counted_and_logged_once(new_cluster, stack, cause):
     site = TcpMesh(new_cluster, stack)
     client, _ = site.connect()
     if "listener" in cause:
@@ -260,7 +260,7 @@ def test_what_a_restart_resets_is_counted_and_logged_once(new_cluster, stack, ca
         site.nodes["provider"].child.send_signal(signal.SIGSTOP)
     site.restart("entry")
     assert_reset(client)
-    wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", pause=1)
-    # Either process may be the one that logs it.
+    wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", interval=1)
+    # Either process may log the reset.
     assert cause in Path(site.nodes["entry"].log).read_text()
     assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1

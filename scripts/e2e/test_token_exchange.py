@@ -77,8 +77,8 @@ class CiMesh(Mesh):
         assert (done.returncode, done.stdout) == (code, ""), done.stderr
         return done.stderr
 
-    def audited(self, act):
-        lines = wait_for(lambda: [it for it in Path("c1.audit").read_text().splitlines() if act in it], act)
+    def audited(self, action):
+        lines = wait_for(lambda: [line for line in Path("c1.audit").read_text().splitlines() if action in line], action)
         return [json.loads(line) for line in lines]
 
 
@@ -139,8 +139,8 @@ def test_the_manuals_job_deploys_and_other_jobs_are_refused(site, stack, index, 
     *denied, exchanged = site.audited(METHOD)
     assert [line["result"] for line in denied] == ["PERMISSION_DENIED"] * 2
     assert exchanged["claims"].items() >= (run | {"iss": issuer.url, "sub": claims["sub"], "sha": SHA}).items()
-    for act in (applied, *site.audited("RegistryService/Lease")):
-        assert act["by"] == "ci-shop" and f"token {act['token_id']}," in exchanged["made"]
+    for entry in (applied, *site.audited("RegistryService/Lease")):
+        assert entry["by"] == "ci-shop" and f"token {entry['token_id']}," in exchanged["made"]
     unmasked = re.sub(r"::add-mask::\S+", "", done.stdout) + done.stderr
     for text in (unmasked, *(Path(name).read_text() for name in ("c1.log", "c1.audit", "environment"))):
         assert not re.search(r"eyJ[\w-]+\.eyJ", text), "no token is shown, logged or passed to the command"
@@ -156,7 +156,7 @@ def test_tokens_that_no_rule_vouches_for_are_refused(site, stack):
     info = json.loads(site.cluster.p2pctl("token", "inspect", token, "-ojson"))
     assert "p2p.deploy.shop-api/*" in json.dumps(info) and "ci-shop" in json.dumps(info)
 
-    for id_token, why in [
+    for id_token, reason in [
         (unknown.sign(), "names the issuer"),
         (other.sign(iss=github.url), "signature is wrong"),
         (other.sign(), "no token_exchange rule matches"),
@@ -166,7 +166,7 @@ def test_tokens_that_no_rule_vouches_for_are_refused(site, stack):
         (github.sign(padding="x" * 13_000), "larger than"),
         (token, "an access token"),
     ]:
-        assert why in site.refusal(id_token)
+        assert reason in site.refusal(id_token)
     assert "too large" in site.refusal(github.sign(padding="x" * 40_000), code=1)
     assert unknown.paths == []
     assert github.paths.count("/.well-known/jwks") == 1
@@ -185,14 +185,14 @@ def test_a_worker_gets_no_id_token_and_exchanges_none(site, stack):
     assert "was not sent" in site.refusal(github.sign(), at=site.w1.address)
     assert "was not sent" in site.refusal(github.sign(), at=f"http://{site.c1.address}")
     request = json.dumps({"id_token": github.sign()})
-    for target, why in [([], "not a coordinator"), (["--node=c1"], "directly")]:
+    for target, reason in [([], "not a coordinator"), (["--node=c1"], "directly")]:
         done = site.cluster.attempt("rpc", "call", METHOD, request, *target, at=site.w1.address)
-        assert done.returncode != 0 and why in done.stderr, done.stderr
+        assert done.returncode != 0 and reason in done.stderr, done.stderr
     assert github.paths == []
 
 
 @pytest.mark.parametrize(
-    ("discovery", "keys", "why"),
+    ("discovery", "keys", "reason"),
     [
         ({"issuer": "https://other.example"}, [], "names another issuer"),
         ({"jwks_uri": "http://127.0.0.1:1/keys"}, [], "not an https:// URL"),
@@ -201,12 +201,12 @@ def test_a_worker_gets_no_id_token_and_exchanges_none(site, stack):
     ],
     ids=["issuer", "plain", "many", "large"],
 )
-def test_keys_from_a_bad_document_are_not_used(site, stack, discovery, keys, why):
+def test_keys_from_a_bad_document_are_not_used(site, stack, discovery, keys, reason):
     github = Mock(stack, GITHUB)
     github.discovery |= discovery
     github.keys += keys
     site.start_coordinator(rule_for(github))
-    assert why in site.refusal(github.sign(), code=5)
+    assert reason in site.refusal(github.sign(), code=5)
 
 
 def test_keys_come_through_the_proxy_and_are_verified_by_the_systems_cas(site, stack):
@@ -219,10 +219,10 @@ def test_keys_come_through_the_proxy_and_are_verified_by_the_systems_cas(site, s
     assert "secret" not in site.refusal(github.sign(), code=5)
     site.cluster.run("proxy", proxy)
     wait_for(lambda: is_open(port), "the proxy listens")
-    wait_for(lambda: site.exchange(github.sign()).returncode == 0, "the next fetch", pause=1)
+    wait_for(lambda: site.exchange(github.sign()).returncode == 0, "the next fetch", interval=1)
 
 
-def test_an_issuer_in_no_proxy_is_asked_directly(site, stack):
+def test_an_issuer_in_no_proxy_is_contacted_directly(site, stack):
     github = Mock(stack, GITHUB)
     variables = "https_proxy=http://127.0.0.1:1", "no_proxy=10.0.0.0/8 127.0.0.0/8", "NO_PROXY=other.example"
     site.start_coordinator(rule_for(github), before=["env", *variables])
@@ -250,7 +250,7 @@ def test_trouble_with_the_issuers_ca_is_named_without_a_path(site, stack):
     assert site.c1.metric("p2p_authentication_failures_total", '{reason="id_token"}') == 0
 
 
-def test_refusals_show_the_whole_subject_and_count_as_failed_authentications(site, stack):
+def test_refusals_name_the_whole_subject_and_count_as_failed_authentications(site, stack):
     github = Mock(stack, GITHUB)
     site.cluster.settings["authentication_failures_max"] = 2
     site.start_coordinator(rule_for(github))
@@ -263,7 +263,7 @@ def test_refusals_show_the_whole_subject_and_count_as_failed_authentications(sit
     assert site.exchange(github.sign()).returncode == 0
 
 
-def test_the_rules_in_force_are_listed_with_their_files(site, stack):
+def test_the_current_rules_are_listed_with_their_files(site, stack):
     github = Mock(stack, GITHUB)
     site.cluster.settings["token_exchange"] = [rule_for(github, subject="main")]
     site.start_coordinator(rule_for(github))

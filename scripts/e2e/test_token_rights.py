@@ -44,11 +44,13 @@ def test_a_right_includes_exactly_its_methods(team, right):
     issuer = team.issue(f"{FLAGS[right]} --may-issue ci-*")
     delegated = team.expect(0, issuer, f"token issue --ttl 1h --subject ci-1 {FLAGS[right]}").split()[0]
     for token in team.issue(FLAGS[right]), delegated:
-        assert {it for it in guarded if team.admits(token, it)} == granted
+        assert {method for method in guarded if team.admits(token, method)} == granted
         generic = granted if right == "view" else set()
-        assert {it for it in TABLE if team.admits_json(token, it)} == generic
+        assert {method for method in TABLE if team.admits_json(token, method)} == generic
         for way in "Call", "Broadcast":
-            assert {it for it in TABLE if team.admits(token, f"p2p.v1.RpcService/{way}", field(1, it))} == generic
+            assert {
+                method for method in TABLE if team.admits(token, f"p2p.v1.RpcService/{way}", field(1, method))
+            } == generic
         assert not team.admits(token, "shop-api/GET")
     for method in TABLE.keys() - {"p2p.v1.AuthService/IssueToken"}:
         assert not team.admits(issuer, "p2p.v1.AuthService/IssueToken", field(1, "ci-1") + field(2, method)), method
@@ -57,7 +59,7 @@ def test_a_right_includes_exactly_its_methods(team, right):
 
 
 def test_no_other_scope_gains_a_right(team):
-    services = " ".join(f"p2p.v1.{it}Service" for it in ("Auth", "Policy", "Registry", "System"))
+    services = " ".join(f"p2p.v1.{name}Service" for name in ("Auth", "Policy", "Registry", "System"))
     token = team.issue(f"--scope * {services}")
     for method in "PolicyService/ApplyPolicy", "RegistryService/SetServiceState", "SystemService/Examine":
         assert not team.admits(token, f"p2p.v1.{method}")
@@ -91,12 +93,12 @@ def test_a_deployer_changes_only_its_service(team):
     team.expect(4, token, "services drain shop-api --node w1")
 
 
-def test_p2pctl_shows_no_worker_a_token_that_may_write(team, stack):
-    seen = []
+def test_p2pctl_sends_no_worker_a_token_that_may_write(team, stack):
+    calls = []
 
     class Recorder(grpc.GenericRpcHandler):
         def service(self, details):
-            seen.append(details)
+            calls.append(details)
 
     worker = grpc.server(ThreadPoolExecutor(1), [Recorder()])
     identity = Path(team.cluster.key("w1")).read_bytes(), Path(team.cluster.certificate("w1")).read_bytes()
@@ -108,9 +110,9 @@ def test_p2pctl_shows_no_worker_a_token_that_may_write(team, stack):
         assert "a coordinator's --endpoint" in team.expect(4, token, line, address)
     assert "was not sent" in team.expect(0, token, "token inspect", address)
     assert "was not sent" in team.expect(4, token, "policy get", team.socket)
-    assert not seen
+    assert not calls
     subprocess.run(team.command(team.issue("--view"), "cluster nodes", address))
-    assert seen
+    assert calls
 
 
 def test_no_node_forwards_a_token_that_may_write(new_cluster):
@@ -149,8 +151,8 @@ def test_a_listed_user_finishes_a_drain(new_cluster, binaries):
 
 def test_a_job_with_an_empty_secret_is_sent_for_its_token(site):
     cluster = site.cluster
-    said = with_token(cluster, "", "services deploy api --all -- true").stderr
-    assert "P2PCTL_TOKEN" in said and "certs issue" not in said
+    output = with_token(cluster, "", "services deploy api --all -- true").stderr
+    assert "P2PCTL_TOKEN" in output and "certs issue" not in output
 
 
 def test_without_the_first_coordinator_a_deployer_is_sent_to_the_hosts_socket(new_cluster):

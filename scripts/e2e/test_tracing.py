@@ -18,7 +18,7 @@ def cluster(new_cluster):
 
 
 @pytest.mark.smoke
-def test_traces_reach_a_collector_that_wants_a_certificate_and_a_pause(cluster):
+def test_traces_reach_a_collector_that_requires_a_certificate_and_a_retry_delay(cluster):
     arrivals: list[float] = []
 
     class Collector(http.server.BaseHTTPRequestHandler):

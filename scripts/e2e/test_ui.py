@@ -21,11 +21,11 @@ window.realFetch ??= fetch;
 const broken = () => (how === "late" ? new Promise(() => {}) : Promise.resolve(new Response("", {status: 500})));
 window.fetch = (url, options) => (url.startsWith(path) ? broken() : realFetch(url, options));"""
 # The verdict changes within 15 s; a busy machine gets more.
-VERDICT_PATIENCE = 40
+VERDICT_TIMEOUT = 40
 
 
 def await_texts(browser, selector, *texts):
-    wait_for(lambda: all(it in (browser.text(selector) or "") for it in texts), f"{selector}: {texts}", 60, 0.5)
+    wait_for(lambda: all(text in (browser.text(selector) or "") for text in texts), f"{selector}: {texts}", 60, 0.5)
 
 
 @pytest.mark.smoke
@@ -35,16 +35,16 @@ def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
     ports = [pair.offer(name, server.getsockname()[1]) for name, server in zip(names, servers, strict=True)]
     token = pair.cluster.p2pctl("token", "issue", "--subject=oncall", "--view")
     browser = stack.enter_context(Browser())
-    shows = partial(await_texts, browser)
+    expect_texts = partial(await_texts, browser)
     browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
-    shows("#lead .alive", "4 of 4", "services are healthy")
+    expect_texts("#lead .alive", "4 of 4", "services are healthy")
     for server in servers[:3]:
         server.close()
     for _ in range(5):
         stack.enter_context(socket.socket()).connect_ex(("127.0.0.1", ports[0]))
-    shows("#lead .down", "1 of 4", "3 down")
-    shows("#lead", "100 %", "2 of 2")
-    shows("#problems .critical", "no provider; the instance", "refuses connections", "Fix: start its server")
+    expect_texts("#lead .down", "1 of 4", "3 down")
+    expect_texts("#lead", "100 %", "2 of 2")
+    expect_texts("#problems .critical", "no provider; the instance", "refuses connections", "Fix: start its server")
     for width, dark in (1280, False), (1280, True), (390, False):
         browser.look(width, 860, dark, phone=width < 500)
         assert browser.run("return document.documentElement.scrollWidth") <= width
@@ -52,15 +52,15 @@ def test_the_page_leads_with_an_outage_and_its_fix(pair, stack, tmp_path):
         browser.picture(tmp_path / f"{width}-{dark}.png")
     assert browser.complaints() == []
 
-    # shop-api has had no call, so only its stopped host tells of it.
+    # shop-api has had no call, so only its stopped host reveals its outage.
     pair.provider.stop()
-    shows("#lead", "0 of 4", "1 of 2", "1 stopped")
+    expect_texts("#lead", "0 of 4", "1 of 2", "1 stopped")
     assert browser.text("#events").count("left") == 1
     pair.entry.stop()
-    shows("#health", "unknown")
+    expect_texts("#health", "unknown")
 
 
-def test_the_page_shows_the_services_of_lost_hosts(new_cluster, stack):
+def test_the_page_displays_the_services_of_lost_hosts(new_cluster, stack):
     cluster = new_cluster("entry", "provider", "spare")
     pair = start_pair(cluster)
     spare = pair.mesh.start("spare")
@@ -69,27 +69,27 @@ def test_the_page_shows_the_services_of_lost_hosts(new_cluster, stack):
         pair.mesh.register(node.name, "db.orders", port)
     token = cluster.p2pctl("token", "issue", "--subject=oncall", "--view")
     browser = stack.enter_context(Browser())
-    shows = partial(await_texts, browser)
+    expect_texts = partial(await_texts, browser)
     browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
-    shows("#services .alive", "2 of 2")
-    shows("#health", "healthy")
+    expect_texts("#services .alive", "2 of 2")
+    expect_texts("#health", "healthy")
 
     # A planned stop degrades nothing, but the page no longer calls the whole cluster healthy.
     spare.stop()
-    shows("#lead", "1 stopped")
-    shows("#services .alive", "1 of 2")
-    shows("#health.healthy ~ #seen", "entry")
+    expect_texts("#lead", "1 stopped")
+    expect_texts("#services .alive", "1 of 2")
+    expect_texts("#health.healthy ~ #seen", "entry")
     assert browser.text("#health") is None
 
     spare = pair.mesh.start_again("spare")
-    shows("#services .alive", "2 of 2")
+    expect_texts("#services .alive", "2 of 2")
     spare.stop(signal.SIGKILL)
-    shows("#problems", "Fix: start its host")
-    shows("#lead .suspect", "0 of 1", "1 degraded")
-    shows("#services .suspect", "1 of 2")
+    expect_texts("#problems", "Fix: start its host")
+    expect_texts("#lead .suspect", "0 of 1", "1 degraded")
+    expect_texts("#services .suspect", "1 of 2")
 
     pair.provider.stop(signal.SIGKILL)
-    shows("#lead .down", "1 unreachable from here")
+    expect_texts("#lead .down", "1 unreachable from here")
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def page(pair, stack):
 
 
 def await_unknown(browser):
-    wait_for(lambda: browser.text("#health") == "unknown", "the verdict is unknown", VERDICT_PATIENCE, 0.2)
+    wait_for(lambda: browser.text("#health") == "unknown", "the verdict is unknown", VERDICT_TIMEOUT, 0.2)
     assert "s old, from" in browser.text("#alarm") and browser.run("return document.title").startswith("(?)")
     in_dialog = browser.run("return getComputedStyle(document.querySelector('#detail'), '::before').content")
     assert "s old, from" in in_dialog
@@ -128,7 +128,7 @@ def test_a_failed_or_late_part_makes_the_verdict_unknown(page):
 
 
 def test_a_slow_round_does_not_delay_the_alarm_for_a_kill(pair, page):
-    # The pause is longer than that between two rounds, so one round is slow.
+    # The delay is longer than the interval between two rounds, so one round is slow.
     pair.entry.child.send_signal(signal.SIGSTOP)
     time.sleep(10)
     before = page.text("#seen")
@@ -157,7 +157,7 @@ def test_a_viewer_without_the_statistics_gets_no_verdict_and_can_sign_in(pair, s
     assert browser.text("#limited") is None
 
 
-def test_denials_show_their_entry_node_and_reason(pair, page, stack):
+def test_denials_name_their_entry_node_and_reason(pair, page, stack):
     register(pair, "db")
     pair.cluster.p2pctl("policy", "allow", "other", "--workload=cron", "--nodes=provider", "--providers=provider")
     port = pair.reversed().listen("db", "--workload=cron")
@@ -184,7 +184,7 @@ def test_long_names_wrap(pair, page, tmp_path):
         assert page.run("return document.documentElement.scrollWidth") <= width
 
 
-def test_the_dialog_shows_the_state_of_each_instance(pair, page):
+def test_the_dialog_displays_the_state_of_each_instance(pair, page):
     for instance in "blue", "green":
         pair.services("register", "db", "--upstream=tcp://127.0.0.1:1", "--health=none", f"--instance={instance}")
     pair.services("drain", "db", "--instance=blue")
@@ -192,7 +192,7 @@ def test_the_dialog_shows_the_state_of_each_instance(pair, page):
     page.click("#services [data-service=db]")
 
     def await_rows(*texts):
-        wait_for(lambda: all(it in " ".join(page.text("#detail").split()) for it in texts), str(texts), 60, 0.5)
+        wait_for(lambda: all(text in " ".join(page.text("#detail").split()) for text in texts), str(texts), 60, 0.5)
 
     await_rows("provider/blue draining", "provider/green serving")
     pair.provider.stop(signal.SIGKILL)
@@ -229,6 +229,6 @@ def test_the_page_marks_a_denied_caller(pair, stack):
     with Browser() as browser:
         assert [get(port, "/"), get(port, "/", **{"p2p-authorization": f"Bearer {token}"})] == [200, 403]
         browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
-        [denied] = wait_for(lambda: browser.run(edges), "a denied caller is drawn", pause=0.3)
+        [denied] = wait_for(lambda: browser.run(edges), "a denied caller is drawn", interval=0.3)
         assert denied.startswith("viewer → files")
         assert "denied" in browser.run("return document.querySelector('#graph .denial').textContent")

@@ -3,7 +3,7 @@
     grpcio client -> entry-1 or entry-2 -> provider-1 or provider-2 -> grpcio server
 
 The client makes up to 200 calls per second, of all four streaming kinds, with an access token and no retry policy.
-An entry is out of rotation while it restarts. provider-2 is outbound-only, and a policy is in force.
+An entry is out of rotation while it restarts. provider-2 is outbound-only, and a policy is applied.
 Before each restart, the coordinator issues tokens, revokes one, evicts a name and applies a new version of the policy.
 After it, every node must know all of that, and each entry must reach each provider and deny what the policy denies.
 Each entry must also reach the servers as a TCP service in a namespace, through a listener.
@@ -35,7 +35,7 @@ import pytest
 
 from harness import namespaces, released
 from harness.nodes import Cluster, Node
-from harness.process import PATIENCE, ROOT, Trouble, expect, free_ports, wait_for
+from harness.process import ROOT, TIMEOUT, Trouble, expect, free_ports, wait_for
 from harness.service_manager import ServiceManager
 
 from .support.tcp_mesh import assert_carries
@@ -46,14 +46,14 @@ ENTRIES, PROVIDERS = ["entry-1", "entry-2"], ["provider-1", "provider-2"]
 # In this order, each role meets each other role in all four combinations of versions.
 ORDER = ["provider-1", "entry-1", "coordinator", "provider-2", "entry-2"]
 METHODS = ["Get", "Watch", "Count", "Trade"]
-PAUSE_SECONDS = 0.02
+INTERVAL_SECONDS = 0.02
 OUTBOUND_ONLY = "provider-2"
 LISTENS_BY_FILE, LISTENS_BY_POLICY = ENTRIES
 KEEPS_LOOPBACK = "provider-2"
 LOOPBACK, HOST_ADDRESS = "127.0.0.1", f"{namespaces.SUBNET}.254"
 NAMESPACED = "partner.shop.Stock"
 HEALTH_HOST = "shop.example"
-POLICY_VERSIONS_KEPT = 10
+POLICY_VERSIONS_RETAINED = 10
 POLICY = """\
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
@@ -169,8 +169,8 @@ def post(port: int, provider: str = "") -> str:
         for body in b"[1]", b"[2]":
             connection.request("POST", "/orders", body, {"p2p-target-node": provider} if provider else {})
             response = connection.getresponse()
-            found = response.status, response.read(), response.headers["x-caller"]
-            expect(found, (200, body, "spiffe://bench/workload/app"), "an HTTP response")
+            actual = response.status, response.read(), response.headers["x-caller"]
+            expect(actual, (200, body, "spiffe://bench/workload/app"), "an HTTP response")
         return response.headers["x-provider"]
 
 
@@ -183,7 +183,7 @@ def check_http(entry: str, port: int) -> None:
             return False
 
     for provider in PROVIDERS:
-        wait_for(partial(reaches, provider), f"{entry} routes HTTP to {provider}", pause=0.2)
+        wait_for(partial(reaches, provider), f"{entry} routes HTTP to {provider}", interval=0.2)
     with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
         connection.request("DELETE", "/orders")
         expect(connection.getresponse().status, 403, f"the status of a denied verb at {entry}")
@@ -197,15 +197,15 @@ def load(rollout: "Rollout", entries: list[str], step: str) -> Iterator[None]:
     failures: list[str] = []
 
     def work(call: Callable[[], str]) -> None:
-        while not stop.wait(PAUSE_SECONDS):
+        while not stop.wait(INTERVAL_SECONDS):
             try:
                 served.append(call())
             except Exception as error:
                 failures.append(str(error))
 
-    client = Client(rollout.cluster, [rollout.nodes[it] for it in entries], rollout.tokens[0])
-    http_ports = itertools.cycle(rollout.http_listeners[it] for it in entries)
-    grpc_ports = itertools.cycle(rollout.grpc_listeners[it] for it in entries)
+    client = Client(rollout.cluster, [rollout.nodes[entry] for entry in entries], rollout.tokens[0])
+    http_ports = itertools.cycle(rollout.http_listeners[entry] for entry in entries)
+    grpc_ports = itertools.cycle(rollout.grpc_listeners[entry] for entry in entries)
     calls: list[Callable[[], str]] = [partial(client.call, method) for method in METHODS]
     calls += [lambda: post(next(http_ports)), lambda: call_namespaced(next(grpc_ports))]
     threads = [threading.Thread(target=work, args=(call,)) for call in calls]
@@ -263,15 +263,18 @@ class Rollout:
         self.drained_since = {name: self.upstream(name, "shop-drained")["since"] for name in PROVIDERS}
 
     def upstream(self, node: str, service: str) -> Any:
-        (found,) = (item for item in self.items(node, "services list") if item["name"] == service)
-        return found["upstreams"][0]
+        (listed,) = (item for item in self.items(node, "services list") if item["name"] == service)
+        return listed["upstreams"][0]
 
     def listeners_of(self, entry: str) -> list[dict[str, object]]:
         return [
             {"listen": f"127.0.0.1:{self.listeners[entry]}", "service": "staging.raw.stock"},
             {"listen": f"127.0.0.1:{self.http_listeners[entry]}", "service": "shop-api", "protocol": "http"},
             {"listen": f"127.0.0.1:{self.grpc_listeners[entry]}", "namespace": "partner"},
-            *({"listen": self.session_listeners[entry, it], "service": f"session.{it}"} for it in PROVIDERS),
+            *(
+                {"listen": self.session_listeners[entry, provider], "service": f"session.{provider}"}
+                for provider in PROVIDERS
+            ),
         ]
 
     def policy(self) -> str:
@@ -308,15 +311,15 @@ class Rollout:
     def open_connections(self) -> None:
         for provider in PROVIDERS:
             server = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-            server.settimeout(PATIENCE)
+            server.settimeout(TIMEOUT)
             name = f"session.{provider}"
             upstream = f"tcp://127.0.0.1:{server.getsockname()[1]}"
             self.p2pctl(provider, f"services register {name} --upstream {upstream} --health none")
             for entry in ENTRIES:
                 wait_for(lambda entry=entry, name=name: name in self.p2pctl(entry, "services list"), name)
-                client = socket.create_connection(("127.0.0.1", self.session_listeners[entry, provider]), PATIENCE)
+                client = socket.create_connection(("127.0.0.1", self.session_listeners[entry, provider]), TIMEOUT)
                 accepted = self.stack.enter_context(server.accept()[0])
-                accepted.settimeout(PATIENCE)
+                accepted.settimeout(TIMEOUT)
                 self.connections.append((self.stack.enter_context(client), accepted))
 
     def join(self, name: str, folder: Path) -> None:
@@ -378,7 +381,7 @@ class Rollout:
             self.p2pctl(name, "services enable shop-checked --wait 20s")
         if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
             raise Trouble("join tokens were lost")
-        if len(self.items("coordinator", "policy history")) != min(self.policy_version, POLICY_VERSIONS_KEPT):
+        if len(self.items("coordinator", "policy history")) != min(self.policy_version, POLICY_VERSIONS_RETAINED):
             raise Trouble("versions of the policy were lost")
         for entry in ENTRIES:
             wait_for(partial(responds_over_tcp, self.listeners[entry]), f"{entry} routes a TCP connection")
@@ -394,7 +397,7 @@ class Rollout:
 
 def replace_nodes(rollout: Rollout, direction: str, before: Path, after: Path) -> None:
     for name in ORDER:
-        with load(rollout, [it for it in ENTRIES if it != name], f"{direction} of {name}"):
+        with load(rollout, [entry for entry in ENTRIES if entry != name], f"{direction} of {name}"):
             rollout.add_state()
             rollout.restart(name, after)
             rollout.check()

@@ -92,8 +92,8 @@ def test_connect_web_calls_only_from_an_allowed_origin(stock):
         shop = partial(browser.run, "return shop(...arguments).catch((error) => error.rawMessage)", descriptors)
         browser.open(f"http://127.0.0.1:{page_port}/")
         for number, (protocol, options) in enumerate(transports, 1):
-            what = f"Chromium, {protocol} {json.dumps(options)}"
-            assert shop(protocol, options | {"baseUrl": url}, token) == wanted, what
+            description = f"Chromium, {protocol} {json.dumps(options)}"
+            assert shop(protocol, options | {"baseUrl": url}, token) == wanted, description
             server.await_output("a watch has ended", number)
         browser.open(f"http://localhost:{page_port}/")
         assert shop("connect", {"baseUrl": url}, token) == "Failed to fetch", "an origin that is not allowed"
@@ -123,7 +123,7 @@ def stock(new_cluster):
     server.await_output("ready")
     cluster.settings = {"services": [{"name": "shop.Stock", "upstream": f"http://127.0.0.1:{service_port}"}]}
     cluster.start("provider")
-    wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)
+    wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", interval=0.5)
     # By the public name, under which p2pctl still gets the cluster's certificate.
     token = cluster.p2pctl("token", "issue", "--subject=web", "--scope=shop.*", at=f"localhost:{entry.port}")
     return f"https://localhost:{entry.port}", token, page_port, server

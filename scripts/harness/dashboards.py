@@ -45,7 +45,7 @@ def rate(series: str, by: str = "") -> str:
 
 
 def busy(metric: str, by: str, where: str = NODE) -> str:
-    """The rates of the series that count anything in the dashboard's range. One that ends goes on as 0."""
+    """The rates of the series that count anything in the dashboard's range. A series that ends continues as 0."""
     series = f"{metric}{{{where}}}"
     counting = f"(sum by ({by}) (increase({series}[$__range] @ end())) > 0)"
     return f"{rate(series, by)} and {counting} or 0 * {counting}"
@@ -131,7 +131,7 @@ SERVICES = [
         ["kind", "service", "node_id"],
         Value("", findings()),
         about="`p2pctl doctor` has the details, and the fixes.",
-        words=FINDINGS,
+        value_texts=FINDINGS,
         height=6,
     ),
     table(

@@ -48,10 +48,10 @@ def targets(values: Sequence[Value], is_instant: bool, is_table: bool) -> list[p
             range_val=not is_instant,
             format_val=prometheus.PromQueryFormat.TABLE if is_table else None,
             legend_format=value.name,
-            ref_id=chr(ord("A") + place),
+            ref_id=chr(ord("A") + index),
             datasource=SOURCE,
         )
-        for place, value in enumerate(values)
+        for index, value in enumerate(values)
     ]
 
 
@@ -68,7 +68,9 @@ def panel(kind: str, title: str, about: str, values: Sequence[Value], width: int
 
 
 def override(field: str, properties: Mapping[str, object]) -> Override:
-    return Override(model.MatcherConfig("byName", field), [model.DynamicConfigValue(*it) for it in properties.items()])
+    return Override(
+        model.MatcherConfig("byName", field), [model.DynamicConfigValue(*pair) for pair in properties.items()]
+    )
 
 
 def stat(value: Value, about: str = "", empty: str = "unknown", width: int = 6) -> model.Panel:
@@ -79,12 +81,12 @@ def stat(value: Value, about: str = "", empty: str = "unknown", width: int = 6) 
         model.SpecialValueMatch.NULL_AND_NAN, model.ValueMappingResult(empty, "text")
     )
     config.mappings = [model.SpecialValueMap(missing)]
-    made = panel("stat", value.name, about, [value], width, 4)
-    made.field_config = model.FieldConfigSource(config)
-    made.options = stat_model.Options(
+    result = panel("stat", value.name, about, [value], width, 4)
+    result.field_config = model.FieldConfigSource(config)
+    result.options = stat_model.Options(
         common.BigValueGraphMode.NONE, reduce_options=common.ReduceDataOptions(calcs=["last"])
     )
-    return made
+    return result
 
 
 def graph(title: str, *values: Value, about: str = "", good: str = "", bad: Sequence[str] = ()) -> model.Panel:
@@ -100,24 +102,24 @@ def graph(title: str, *values: Value, about: str = "", good: str = "", bad: Sequ
     if good:
         config.color = model.FieldColor(model.FieldColorModeId.SHADES, "orange")
         overrides.append(override(good, fixed("green")))
-    made = panel("timeseries", title, about, values, 8, 7)
-    made.field_config = model.FieldConfigSource(config, overrides)
-    made.options = timeseries.Options(
+    result = panel("timeseries", title, about, values, 8, 7)
+    result.field_config = model.FieldConfigSource(config, overrides)
+    result.options = timeseries.Options(
         legend=common.VizLegendOptions(show_legend=True),
         tooltip=common.VizTooltipOptions(common.TooltipDisplayMode.MULTI, common.SortOrder.DESCENDING),
     )
-    return made
+    return result
 
 
 def timeline(title: str, value: Value) -> model.Panel:
     """A band for each series, in the colours of its values."""
     config = value.config()
     config.color = model.FieldColor(model.FieldColorModeId.THRESHOLDS)
-    made = panel("state-timeline", title, "", [value], 8, 7)
-    made.field_config = model.FieldConfigSource(config)
+    result = panel("state-timeline", title, "", [value], 8, 7)
+    result.field_config = model.FieldConfigSource(config)
     # Merged values would hide their numbers from the tooltip.
-    made.options = statetimeline.Options(show_value=common.VisibilityMode.NEVER, merge_values=False)
-    return made
+    result.options = statetimeline.Options(show_value=common.VisibilityMode.NEVER, merge_values=False)
+    return result
 
 
 def table(
@@ -125,32 +127,36 @@ def table(
     labels: Sequence[str],
     *columns: Value,
     about: str = "",
-    words: Mapping[str, tuple[str, str]] | None = None,
+    value_texts: Mapping[str, tuple[str, str]] | None = None,
     height: int = 8,
 ) -> model.Panel:
     """A row for each combination of `labels`, the lowest values first. A column without a name only selects rows.
 
-    `words` has a text and a colour for each value of the first label.
+    `value_texts` has a text and a colour for each value of the first label.
     """
-    fields = {f"Value #{chr(ord('A') + place)}" if columns[1:] else "Value": it for place, it in enumerate(columns)}
+    fields = {
+        f"Value #{chr(ord('A') + index)}" if columns[1:] else "Value": column for index, column in enumerate(columns)
+    }
     names = {field: column.name for field, column in fields.items() if column.name}
     coloured = {"custom.cellOptions": common.TableColorTextCellOptions()}
     overrides = [
-        override(it.name, {"unit": it.unit, "thresholds": it.colours, **coloured}) for it in columns if it.name
+        override(column.name, {"unit": column.unit, "thresholds": column.colours, **coloured})
+        for column in columns
+        if column.name
     ]
-    if words:
-        texts = model.ValueMap({value: model.ValueMappingResult(*shown) for value, shown in words.items()})
+    if value_texts:
+        texts = model.ValueMap({value: model.ValueMappingResult(*mapping) for value, mapping in value_texts.items()})
         overrides.append(override(labels[0], {"mappings": [texts], "custom.minWidth": 600, **coloured}))
-    order = {name: place for place, name in enumerate([*labels, *names])}
-    made = panel("table", title, about, columns, GRID_WIDTH, height)
-    made.field_config = model.FieldConfigSource(model.FieldConfig(no_value="-", thresholds=NEUTRAL), overrides)
-    made.transformations = [
+    order = {name: index for index, name in enumerate([*labels, *names])}
+    result = panel("table", title, about, columns, GRID_WIDTH, height)
+    result.field_config = model.FieldConfigSource(model.FieldConfig(no_value="-", thresholds=NEUTRAL), overrides)
+    result.transformations = [
         model.DataTransformerConfig("merge", options={}),
         model.DataTransformerConfig("filterFieldsByName", options={"include": {"names": [*order]}}),
         model.DataTransformerConfig("organize", options={"indexByName": order, "renameByName": names}),
     ]
-    made.options = table_model.Options(sort_by=[common.TableSortByFieldState(it) for it in [*names.values()][:2]])
-    return made
+    result.options = table_model.Options(sort_by=[common.TableSortByFieldState(name) for name in [*names.values()][:2]])
+    return result
 
 
 def variable(name: str, query: str, has_all: bool = True) -> model.VariableModel:
@@ -172,17 +178,17 @@ def dashboard(uid: str, title: str, variables: Sequence[model.VariableModel], pa
     """The JSON of a dashboard, whose panels fill its rows from the left."""
     left = top = bottom = 0
     for number, each in enumerate(panels, 1):
-        place = each.grid_pos
-        assert place
-        if left + place.w > GRID_WIDTH:
+        position = each.grid_pos
+        assert position
+        if left + position.w > GRID_WIDTH:
             left, top = 0, bottom
-        each.id_val, place.x, place.y = number, left, top
-        left, bottom = left + place.w, max(bottom, top + place.h)
+        each.id_val, position.x, position.y = number, left, top
+        left, bottom = left + position.w, max(bottom, top + position.h)
     source = model.VariableModel(model.VariableType.DATASOURCE, "source", "data source", query="prometheus")
     link = model.DashboardLink(
         "P2P Core", model.DashboardLinkType.DASHBOARDS, tags=["p2p"], include_vars=True, keep_time=True
     )
-    made = model.Dashboard(
+    result = model.Dashboard(
         uid=uid,
         title=title,
         tags=["p2p"],
@@ -192,4 +198,4 @@ def dashboard(uid: str, title: str, variables: Sequence[model.VariableModel], pa
         templating=model.DashboardDashboardTemplating([source, *variables]),
         panels=[*panels],
     )
-    return JSONEncoder(indent=1).encode(made) + "\n"
+    return JSONEncoder(indent=1).encode(result) + "\n"

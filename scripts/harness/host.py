@@ -111,7 +111,7 @@ class Host:
         wait_for(
             lambda: process.alive() and text.encode() in log.read_bytes()[process.log_start :],
             f"{process.name} prints {text!r}",
-            pause=0.1,
+            interval=0.1,
         )
 
     def stop(self, name: str, how: signal.Signals = signal.SIGTERM) -> None:

@@ -12,7 +12,7 @@ from harness.process import Trouble, run
 INSIDE = "OWN_NAMESPACES"
 SUBNET = "10.99.0"
 LAN = "192.168.1"
-# What is not part of a known connection is dropped without a word.
+# Packets that are not part of a known connection are dropped silently.
 MASQUERADE = """table ip router {
     chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade random; }
     chain through { type filter hook forward priority 0; policy drop; ct state invalid drop;

@@ -57,19 +57,19 @@ def check_streams(client: Any, provider: str) -> None:
 
     item, options = Item(name="tea", amount=1000), {"timeout": 30, "metadata": [("p2p-target-node", provider)]}
     wait_for(partial(succeeds, client, provider), f"{provider} serves")
-    found = (
+    actual = (
         [level.amount for level in client.Watch(item, **options)],
         client.Count(iter([item] * 3), **options).amount,
         [level.amount for level in client.Trade(iter([item] * 2), **options)],
     )
-    if found != (list(range(1000)), 3000, [1001, 1001]):
-        raise Trouble(f"the streams of {provider} have returned {found}")
+    if actual != (list(range(1000)), 3000, [1001, 1001]):
+        raise Trouble(f"the streams of {provider} have returned {actual}")
 
 
 def interruption(
     client: Any, provider: str, fault: Callable[[], object], calm: float = 3, timeout: float = SLOW
 ) -> float:
-    """Calls 20 times a second until none has failed for `calm` seconds. Returns when the last failing call began."""
+    """Calls 20 times a second until no call has failed for `calm` seconds. Returns when the last failing call began."""
     wait_for(partial(succeeds, client, provider), f"{provider} serves")
     calls: list[tuple[float, Future[bool]]] = []
     fault()
@@ -99,7 +99,9 @@ def verdicts(judges: Sequence[Host], subjects: Sequence[Host]) -> list[str]:
     pattern = rf'member=(?:{"|".join(host.name for host in subjects)}) .*to="down"'
     nodes = [host.processes["node"] for host in judges]
     return [
-        f"{it.name}: {hit}" for it in nodes for hit in re.findall(pattern, Path(it.log).read_text()[it.log_start :])
+        f"{node.name}: {hit}"
+        for node in nodes
+        for hit in re.findall(pattern, Path(node.log).read_text()[node.log_start :])
     ]
 
 
@@ -173,7 +175,7 @@ class Site:
             raise Trouble(f"`doctor` does not say {cause!r}:\n{findings}")
         if calls(partial(on, "shop", "nft delete table ip cut"), calm=12, timeout=5) > 0:
             raise Trouble("a call has failed on the return to the direct path")
-        wait_for(lambda: not self.hub.members()["shop"].get("via"), "the direct path", pause=0.3)
+        wait_for(lambda: not self.hub.members()["shop"].get("via"), "the direct path", interval=0.3)
         return seconds
 
     def restart_all(self) -> float:
@@ -191,12 +193,12 @@ class Site:
 
 
 FAULTS: dict[str, Callable[[Site], float]] = {
-    "a relay is killed": lambda it: it.lose_relays(signal.SIGKILL),
-    "a relay falls silent": lambda it: it.lose_relays(signal.SIGSTOP),
-    "the provider's NAT forgets its mappings": lambda it: it.readdress(it.a, "b", "nat-b", 12),
-    "the caller's NAT forgets its mappings": lambda it: it.readdress(it.a, "b", "nat-a", 11),
-    "the address of the provider's NAT changes": lambda it: it.readdress(it.a, "b", "nat-b", 22),
-    "the link to a sole provider breaks": lambda it: it.detour("", "no direct connection"),
-    "it drops packets above 1,400 bytes": lambda it: it.detour("ip length > 1400", "MTU"),
-    "the address of a provider changes": lambda it: it.readdress(it.hub, "shop", "shop", 24),
+    "a relay is killed": lambda site: site.lose_relays(signal.SIGKILL),
+    "a relay falls silent": lambda site: site.lose_relays(signal.SIGSTOP),
+    "the provider's NAT forgets its mappings": lambda site: site.readdress(site.a, "b", "nat-b", 12),
+    "the caller's NAT forgets its mappings": lambda site: site.readdress(site.a, "b", "nat-a", 11),
+    "the address of the provider's NAT changes": lambda site: site.readdress(site.a, "b", "nat-b", 22),
+    "the link to a sole provider breaks": lambda site: site.detour("", "no direct connection"),
+    "it drops packets above 1,400 bytes": lambda site: site.detour("ip length > 1400", "MTU"),
+    "the address of a provider changes": lambda site: site.readdress(site.hub, "shop", "shop", 24),
 }

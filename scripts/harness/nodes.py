@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from harness.process import PATIENCE, ROOT, Process, Trouble, free_ports, wait_for
+from harness.process import ROOT, TIMEOUT, Process, Trouble, free_ports, wait_for
 from harness.released import TARGET
 
 Settings = Mapping[str, Any] | None
@@ -49,7 +49,7 @@ class Node(Process):
         super().__init__(name, command, os.path.join(cluster.directory, f"{name}.log"), cores)
 
     def get(self, path: str, token: str | None = None) -> tuple[int, str]:
-        """Returns status and body, over a kept connection with the admin's certificate, and `token` if given."""
+        """Returns status and body, over a persistent connection with the admin's certificate, and `token` if given."""
         headers = {"authorization": f"Bearer {token}"} if token else {}
         for attempt in (1, 2):
             if self.connection is None:
@@ -58,8 +58,8 @@ class Node(Process):
                 )
             try:
                 self.connection.request("GET", path, headers=headers)
-                answer = self.connection.getresponse()
-                return answer.status, answer.read().decode()
+                response = self.connection.getresponse()
+                return response.status, response.read().decode()
             except (OSError, http.client.HTTPException):
                 self.forget_connection()
                 if attempt == 2:
@@ -78,8 +78,8 @@ class Node(Process):
         except (OSError, http.client.HTTPException):
             return False
 
-    def await_ready(self, patience: float = PATIENCE) -> Self:
-        wait_for(self.ready, f"{self.name} is ready", patience)
+    def await_ready(self, timeout: float = TIMEOUT) -> Self:
+        wait_for(self.ready, f"{self.name} is ready", timeout)
         return self
 
     def states(self) -> dict[str, str]:
@@ -108,7 +108,7 @@ class Node(Process):
 def await_alive(nodes: Collection[Node]) -> None:
     for node in nodes:
         node.await_ready()
-    wait_for(lambda: all(list(it.states().values()).count("alive") == len(nodes) for it in nodes), "all meet")
+    wait_for(lambda: all(list(node.states().values()).count("alive") == len(nodes) for node in nodes), "all meet")
 
 
 class Cluster:
@@ -132,9 +132,9 @@ class Cluster:
             command += ["--node", f"{name}:coordinator" if name in self.coordinators else name]
         # Keep the context that it writes away from the user's own.
         environment = {**os.environ, "XDG_CONFIG_HOME": self.directory}
-        made = subprocess.run(command, capture_output=True, text=True, env=environment)
-        if made.returncode != 0:
-            raise Trouble(f"cannot create certificates: {made.stderr}")
+        done = subprocess.run(command, capture_output=True, text=True, env=environment)
+        if done.returncode != 0:
+            raise Trouble(f"cannot create certificates: {done.stderr}")
         self.tls = ssl.create_default_context(cafile=self.certificate("ca"))
         self.tls.load_cert_chain(self.certificate("admin"), self.key("admin"))
 
@@ -143,7 +143,7 @@ class Cluster:
         return [program(self.folder, "p2pctl"), "--endpoint", at or self.seed, *self.tls_arguments("admin")]
 
     def attempt(self, *arguments: str, at: str | None = None) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*self.as_admin(at), *arguments], capture_output=True, text=True, timeout=PATIENCE)
+        return subprocess.run([*self.as_admin(at), *arguments], capture_output=True, text=True, timeout=TIMEOUT)
 
     def p2pctl(self, *arguments: str, at: str | None = None) -> str:
         """Returns the output of an admin's command that must succeed."""
@@ -158,7 +158,7 @@ class Cluster:
         self.p2pctl("policy", "apply", str(path), at=at)
 
     def await_serving(self, services: int = 1) -> None:
-        wait_for(lambda: self.p2pctl("services", "list").split().count("serving") == services, "services", pause=0.5)
+        wait_for(lambda: self.p2pctl("services", "list").split().count("serving") == services, "services", interval=0.5)
 
     def certificate(self, name: str) -> str:
         return os.path.join(self.certificates, f"{name}_cert.pem")
@@ -179,7 +179,7 @@ class Cluster:
         before: Sequence[str] = (),
         settings: Settings = None,
     ) -> Node:
-        """Starts a node. The first one with `joins` is the seed of the others; one without it stays alone.
+        """Starts a node. The first one with `joins` is the seed of the others; a node without it joins no cluster.
         `before` is a prefix for its command, such as env(1). `settings` apply to this node only."""
         port = port or free_ports(1)[0]
         config = {

@@ -16,7 +16,7 @@ from typing import Self, TypeVar
 T = TypeVar("T")
 ROOT = str(Path(__file__).resolve().parents[2])
 # Maximum seconds to wait for a start or a state.
-PATIENCE = 30
+TIMEOUT = 30
 # Clock ticks per second in /proc.
 TICKS = os.sysconf("SC_CLK_TCK")
 # Below the ephemeral range, where a connection or a bind to port 0 could take a port before its server listens.
@@ -39,9 +39,9 @@ def run(*command: str | Path, cwd: str | Path | None = None) -> str:
     return done.stdout.strip()
 
 
-def expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Trouble(f"{what}: expected {wanted!r}, got {found!r}")
+def expect(actual: object, wanted: object, description: str) -> None:
+    if actual != wanted:
+        raise Trouble(f"{description}: expected {wanted!r}, got {actual!r}")
 
 
 def is_free(port: int) -> bool:
@@ -64,16 +64,18 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def wait_for(condition: Callable[[], T | None], what: str, patience: float = PATIENCE, pause: float = 0.02) -> T:
+def wait_for(
+    condition: Callable[[], T | None], description: str, timeout: float = TIMEOUT, interval: float = 0.02
+) -> T:
     """Calls `condition` until it returns something truthy, and returns that."""
     start = time.monotonic()
-    while not (found := condition()):
+    while not (result := condition()):
         waited = time.monotonic() - start
-        if waited > patience:
-            raise Trouble(f"not within {patience} s: {what}")
+        if waited > timeout:
+            raise Trouble(f"not within {timeout} s: {description}")
         # A long wait backs off, because polling an unoptimized node can take a whole core.
-        time.sleep(max(pause, min(waited / 20, 0.5)))
-    return found
+        time.sleep(max(interval, min(waited / 20, 0.5)))
+    return result
 
 
 class Process:
@@ -104,15 +106,15 @@ class Process:
         """Returns what this process has written, without what earlier ones wrote to the same log."""
         return Path(self.log).read_bytes()[self.log_start :].decode(errors="replace")
 
-    def await_output(self, text: str, times: int = 1, patience: float = PATIENCE) -> Self:
-        wait_for(lambda: self.alive() and self.output().count(text) >= times, f"{text!r} in {self.log}", patience)
+    def await_output(self, text: str, times: int = 1, timeout: float = TIMEOUT) -> Self:
+        wait_for(lambda: self.alive() and self.output().count(text) >= times, f"{text!r} in {self.log}", timeout)
         return self
 
-    def stop(self, how: signal.Signals = signal.SIGTERM, patience: float = 30) -> None:
+    def stop(self, how: signal.Signals = signal.SIGTERM, timeout: float = 30) -> None:
         if self.child.poll() is None:
             self.child.send_signal(how)
             try:
-                self.child.wait(patience)
+                self.child.wait(timeout)
             except subprocess.TimeoutExpired:
                 self.child.kill()
                 self.child.wait()

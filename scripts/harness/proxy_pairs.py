@@ -105,15 +105,15 @@ def nodes(
     for name, own in own_settings.items():
         cluster.settings = SETTINGS | own
         before = instructions.under_callgrind(cluster, name) if counted else []
-        started.append(cluster.start(name, binary, cores=cores, before=before).await_ready(instructions.PATIENCE))
-    wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", pause=0.5)
+        started.append(cluster.start(name, binary, cores=cores, before=before).await_ready(instructions.TIMEOUT))
+    wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", interval=0.5)
     for node in started:
         node.forget_connection()
     return Pair(started[0].address, started, listener)
 
 
 def with_token(cluster: Cluster, pair: Pair) -> Pair:
-    """Puts a policy in force that admits only this user's workload, and a token that the calls of `pair` then carry."""
+    """Applies a policy that admits only this user's workload, and a token that the calls of `pair` then carry."""
     cluster.apply(POLICY)
     token = cluster.p2pctl("token", "issue", "--subject=bench", f"--scope={SERVICE}/*", "--ttl=1h")
     return Pair(pair.address, pair.processes, pair.listener, (f"authorization: Bearer {token}",))
@@ -132,7 +132,7 @@ def version(program: str, *command: str) -> str:
     return f"{program} {number[0] if number else '?'}"
 
 
-def rival(program: str, cluster: Cluster, service: int, cores: str | None) -> Pair:
+def competitor(program: str, cluster: Cluster, service: int, cores: str | None) -> Pair:
     """Starts haproxy or nginx twice, with a certificate of `cluster`."""
     pem = Path(cluster.directory, "both.pem")
     pem.write_text(Path(cluster.certificate("entry")).read_text() + Path(cluster.key("entry")).read_text())

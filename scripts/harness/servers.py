@@ -125,7 +125,7 @@ def start_webdav(cluster: Cluster, port: int) -> None:
 def start_apache(cluster: Cluster, port: int, modules: list[str], directives: str) -> None:
     usr = unpack_with_dependencies("apache2-bin")
     modules = ["mpm_event", "authz_core", *modules]
-    loads = "".join(f'LoadModule {it}_module "{usr}/lib/apache2/modules/mod_{it}.so"\n' for it in modules)
+    loads = "".join(f'LoadModule {module}_module "{usr}/lib/apache2/modules/mod_{module}.so"\n' for module in modules)
     Path(cluster.directory, "apache.conf").write_text(loads + APACHE % port + directives)
     # With -X, no worker outlives the test.
     command: list[str | Path] = [*AS_NOBODY, usr / "sbin/apache2", "-X", "-d", cluster.directory, "-f", "apache.conf"]
@@ -217,7 +217,7 @@ def start_rabbitmq(cluster: Cluster, stack: ExitStack, port: int) -> Process:
     server = cluster.run("rabbitmq", [*environment, "rabbitmq-server"])
     # A kill would end only its script.
     stack.callback(server.stop)
-    return server.await_output("Server startup complete", patience=120)
+    return server.await_output("Server startup complete", timeout=120)
 
 
 @installing("debian")

@@ -45,11 +45,11 @@ class ServiceManager:
         with self.lock, suppress(BlockingIOError):
             while True:
                 message, sockets, *_ = socket.recv_fds(self.notifications, 4096, 1)
-                said = dict(line.split("=", 1) for line in message.decode().splitlines())
-                if "FDSTOREREMOVE" in said and said["FDNAME"] in self.stored:
-                    os.close(self.stored.pop(said["FDNAME"]))
+                fields = dict(line.split("=", 1) for line in message.decode().splitlines())
+                if "FDSTOREREMOVE" in fields and fields["FDNAME"] in self.stored:
+                    os.close(self.stored.pop(fields["FDNAME"]))
                 for received in sockets:
-                    self.stored[said["FDNAME"]] = fcntl.fcntl(received, fcntl.F_DUPFD_CLOEXEC, PARKED_FD)
+                    self.stored[fields["FDNAME"]] = fcntl.fcntl(received, fcntl.F_DUPFD_CLOEXEC, PARKED_FD)
                     os.close(received)
 
     def close(self) -> None:
@@ -59,16 +59,19 @@ class ServiceManager:
             os.close(self.stored.popitem()[1])
 
     def stop_for_restart(self, node: Process) -> None:
-        node.stop(RESTART_SIGNAL, patience=60)
+        node.stop(RESTART_SIGNAL, timeout=60)
         assert node.child.returncode == 0, f"the exit code of {node.name}"
 
     def start_again(self, node: Process, binary: Path | None = None) -> None:
         """Gives `node` a new process with the stored sockets. `binary` replaces its program."""
         self.read()
         self.command = self.command or cast(list[str], node.child.args)
-        command = [str(binary) if binary and it.endswith("/p2p-node") else it for it in map(str, self.command)]
+        command = [
+            str(binary) if binary and argument.endswith("/p2p-node") else argument
+            for argument in map(str, self.command)
+        ]
         sockets = list(self.stored.values())
-        moves = " ".join(f"{to}<&{it}-" for to, it in enumerate(sockets, FIRST_FD))
+        moves = " ".join(f"{to}<&{descriptor}-" for to, descriptor in enumerate(sockets, FIRST_FD))
         variables = [f"LISTEN_FDS={len(sockets)}", f"LISTEN_FDNAMES={':'.join(self.stored)}"]
         launch = ["env", *variables, "bash", "-c", f'LISTEN_PID=$$ exec "$@" {moves}', "bash", *command]
         with open(node.log, "ab") as log:

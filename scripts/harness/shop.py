@@ -54,8 +54,8 @@ def shop(folder, python):
             nodes[name] = cluster.start(name)
         first = nodes["coordinator-1"]
         first.await_ready()
-        wait_for(lambda: list(first.states().values()) == ["alive"] * len(NODES), "all know each other", pause=0.3)
-        wait_for(lambda: {"shop.Orders", "shop.Mail"} <= services_of(first), "the services are known", pause=0.3)
+        wait_for(lambda: list(first.states().values()) == ["alive"] * len(NODES), "all know each other", interval=0.3)
+        wait_for(lambda: {"shop.Orders", "shop.Mail"} <= services_of(first), "the services are known", interval=0.3)
         add_callers(cluster, nodes, python)
         add_web(cluster, nodes, python)
         yield cluster, nodes

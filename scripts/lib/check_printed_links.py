@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Checks that each page of the manual that a program, unit, alert or sample configuration names exists, with its
-heading. Prints those that do not, and exits with 1 if there are any."""
+heading. Prints the links that do not, and exits with 1 if there are any."""
 
 import re
 import sys
@@ -17,13 +17,13 @@ LINK = re.compile(
 
 
 def sources() -> list[Path]:
-    found = []
+    problems = []
     for folder in FOLDERS:
         for path in Path(folder).rglob("*"):
             # What a release has written names that release's pages.
             if path.suffix in SUFFIXES and "released" not in path.parts and path.is_file():
-                found.append(path)
-    return found
+                problems.append(path)
+    return problems
 
 
 def main() -> None:

@@ -45,8 +45,8 @@ def main() -> None:
     pages = {path: Page(path) for path in sorted(site.rglob("*.html"))}
     if site / "index.html" not in pages:
         sys.exit(f"{site} has no index.html")
-    if found := dict.fromkeys(findings(site, pages)):
-        sys.exit("\n".join(found))
+    if problems := dict.fromkeys(findings(site, pages)):
+        sys.exit("\n".join(problems))
     print(f"{len(pages)} pages of the site: all links, anchors and images are valid")
 
 

@@ -47,7 +47,7 @@ class Book:
         self.paths = files | {parent for file in files for parent in file.parents}
         self.linked: set[Path] = set()
 
-    def place(self, path: Path) -> Path:
+    def destination(self, path: Path) -> Path:
         """Returns where a path of the repository is in the book."""
         if path / "README.md" in self.pages:
             return path / "index.md"
@@ -60,30 +60,32 @@ class Book:
 
     def link(self, path: Path, start: Path) -> str:
         """Returns the link from the file `start` of the book to a path of the repository, and stages its target."""
-        place = self.place(path)
+        destination = self.destination(path)
         is_new = path not in self.linked
         self.linked.add(path)
-        if is_new and place.suffix in IMAGES:
-            shutil.copyfile(path, self.prepare(place))
-        elif is_new and place.suffix == ".html":
-            self.stage_source(path, place)
-        return os.path.relpath(place, start.parent)
+        if is_new and destination.suffix in IMAGES:
+            shutil.copyfile(path, self.prepare(destination))
+        elif is_new and destination.suffix == ".html":
+            self.stage_source(path, destination)
+        return os.path.relpath(destination, start.parent)
 
-    def prepare(self, place: Path) -> Path:
-        (self.folder / place).parent.mkdir(parents=True, exist_ok=True)
-        return self.folder / place
+    def prepare(self, destination: Path) -> Path:
+        (self.folder / destination).parent.mkdir(parents=True, exist_ok=True)
+        return self.folder / destination
 
-    def stage_source(self, path: Path, place: Path) -> None:
+    def stage_source(self, path: Path, destination: Path) -> None:
         if path.is_dir():
             children = sorted(self.paths.intersection(path.iterdir()))
-            links = {child.name: re.sub(r"\.md$", ".html", self.link(child, place)) for child in children}
+            links = {child.name: re.sub(r"\.md$", ".html", self.link(child, destination)) for child in children}
             body = "\n".join(f'<a href="{html.escape(link)}">{html.escape(name)}</a>' for name, link in links.items())
         else:
             body = html.escape(path.read_text("utf-8", errors="replace"))
-        home = os.path.relpath("index.html", place.parent)
-        self.prepare(place).write_text(SOURCE_PAGE.format(title=html.escape(str(path)), home=home, body=body), "utf-8")
+        home = os.path.relpath("index.html", destination.parent)
+        self.prepare(destination).write_text(
+            SOURCE_PAGE.format(title=html.escape(str(path)), home=home, body=body), "utf-8"
+        )
 
-    def stage_page(self, page: Path, place: Path) -> None:
+    def stage_page(self, page: Path, destination: Path) -> None:
         def convert(part: re.Match[str]) -> str:
             if part["body"] is not None:
                 language = part["language"] if part["language"] in HIGHLIGHTED else "text"
@@ -93,9 +95,9 @@ class Book:
             path = Path(os.path.normpath(page.parent / part["path"]))
             if path not in self.paths:
                 sys.exit(f"{page}: {part['path']} is not in the repository")
-            return part["before"] + self.link(path, place)
+            return part["before"] + self.link(path, destination)
 
-        self.prepare(place).write_text(PART.sub(convert, page.read_text("utf-8")), "utf-8")
+        self.prepare(destination).write_text(PART.sub(convert, page.read_text("utf-8")), "utf-8")
 
 
 def main() -> None:
@@ -104,7 +106,7 @@ def main() -> None:
     if missing := sorted(book.pages - book.linked):
         sys.exit("\n".join(f"{page} is missing from the sidebar; add it to {SUMMARY}" for page in missing))
     for page in sorted(book.pages):
-        book.stage_page(page, book.place(page))
+        book.stage_page(page, book.destination(page))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@
 
 Each seed makes a scenario of message sizes, round trips, stalls, slow readers, cancellations, deadlines and errors.
 It runs on both paths. Statuses, messages, metadata, what the server saw, and the fate of other calls on the channel
-must be equal; times never count.
+must be equal; times are never compared.
 
 Each seed also makes a TCP conversation of writes, pauses, half-closes, resets and outages, beside a bystander. These
 mostly wait, so they run meanwhile, in a network namespace (needs nft). Every second hundred also cuts the nodes apart.

@@ -27,9 +27,9 @@ class Plan:
     # Additional bytes in the first message to the paused reader.
     preamble: int = 0
     # Seconds after each message.
-    send_pause: float = 0
-    client_read_pause: float = 0
-    server_read_pause: float = 0
+    send_delay: float = 0
+    client_read_delay: float = 0
+    server_read_delay: float = 0
     # The end, "client" or "server", that reads nothing until the call is resumed.
     paused: str = ""
     # The server sends its messages before it reads any.
@@ -62,23 +62,23 @@ class Flow:
         start = (self.offset + index * 7) % (1 << 20)
         return CONTENT[start : start + self.size + (0 if index else self.preamble)]
 
-    def send(self, pause: float) -> Iterator[bytes]:
+    def send(self, delay: float) -> Iterator[bytes]:
         while self.sent < self.count:
             if self.halted_until:
                 self.halted_until.wait()
             self.sent += 1
             yield self.message(self.sent - 1)
-            if pause:
-                time.sleep(pause)
+            if delay:
+                time.sleep(delay)
 
-    def receive(self, messages: Iterator[bytes], pause: float) -> None:
+    def receive(self, messages: Iterator[bytes], delay: float) -> None:
         # A failure shows in the status.
         with suppress(grpc.RpcError, grpc.FutureCancelledError):
             for message in messages:
                 self.damaged += message != self.message(self.received)
                 self.received += 1
-                if pause:
-                    time.sleep(pause)
+                if delay:
+                    time.sleep(delay)
 
 
 class Call:
@@ -97,7 +97,7 @@ class Call:
         self.executions: list[tuple[Metadata, float]] = []
         self.compression = grpc.Compression.Gzip if plan.gzip else None
 
-        method, requests = getattr(channel, self.kind)(f"/{service}/{plan.method}"), self.requests.send(plan.send_pause)
+        method, requests = getattr(channel, self.kind)(f"/{service}/{plan.method}"), self.requests.send(plan.send_delay)
         self.rpc = (method if self.kind.endswith("stream") else method.future)(
             requests if self.kind.startswith("stream") else next(requests),
             timeout=plan.timeout,
@@ -110,7 +110,7 @@ class Call:
         if self.plan.paused == "client":
             self.resumed.wait()
         responses = self.rpc if self.kind.endswith("stream") else (rpc.result() for rpc in [self.rpc])
-        self.responses.receive(responses, self.plan.client_read_pause)
+        self.responses.receive(responses, self.plan.client_read_delay)
 
     def serve(self, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
         plan = self.plan
@@ -123,11 +123,11 @@ class Call:
         if plan.metadata_bytes and plan.responses[0]:
             context.send_initial_metadata(plan.metadata("initial"))
         if plan.responds_first:
-            yield from self.responses.send(plan.send_pause)
+            yield from self.responses.send(plan.send_delay)
         if plan.paused == "server":
             self.resumed.wait()
-        self.requests.receive(itertools.islice(requests, plan.responds_after), plan.server_read_pause)
-        yield from self.responses.send(plan.send_pause)
+        self.requests.receive(itertools.islice(requests, plan.responds_after), plan.server_read_delay)
+        yield from self.responses.send(plan.send_delay)
         if plan.interrupt:
             self.ended_at_server.wait()
         trailers = plan.metadata("trailing")
@@ -167,9 +167,9 @@ def handlers(service: str) -> Any:
     return grpc.method_handlers_generic_handler(service, methods)
 
 
-def wait_until_backed_up(calls: list[Call], quiet: float, patience: float) -> bool:
+def wait_until_backed_up(calls: list[Call], quiet: float, timeout: float) -> bool:
     """Returns whether the senders came to a halt. That only provokes faults: no outcome depends on it."""
-    end, before = time.monotonic() + patience, -1
+    end, before = time.monotonic() + timeout, -1
     while (sent := sum(call.requests.sent + call.responses.sent + len(call.executions) for call in calls)) != before:
         if time.monotonic() > end:
             return False

@@ -10,7 +10,7 @@ from harness.process import Trouble
 from parity_call import Plan, wait_until_backed_up
 from parity_outcome import Bystander
 from parity_scenarios import KIB, MIB, flood
-from parity_testbed import LEGS, Setup, Testbed
+from parity_testbed import HOPS, Setup, Testbed
 
 # A run that takes longer is not repeated: noise does not explain it.
 SLOW_SECONDS = 3
@@ -36,20 +36,20 @@ def best_time(testbed: Testbed, setup: Setup, direct: bool, plan: Plan, beside: 
 def print_times(binaries: Path) -> None:
     """Compares grpcio's calls through two nodes with direct ones, without and with TLS.
 
-    A forwarder delays one leg, and does not limit its bandwidth. Each time is the best of three on a warm connection.
-    Streams are slower through nodes if all programs share few cores, because the nodes add two legs with TLS.
+    A forwarder delays one hop, and does not limit its bandwidth. Each time is the best of three on a warm connection.
+    Streams are slower through nodes if all programs share few cores, because the nodes add two hops with TLS.
     """
 
     def row(testbed: Testbed, case: str, setup: Setup, plan: Plan, beside: int = 0) -> None:
         others = [replace(TINY, responses=(1, 60_000))] * beside
         paths = (setup, True), (replace(setup, direct_tls=True), True), (setup, False)
         times = plain, tls, routed = [best_time(testbed, *path, plan, others) for path in paths]
-        leg = "relay" if testbed.relayed else setup.leg
+        hop = "relay" if testbed.relayed else setup.hop
         cells = [f"{seconds * 1000:.0f} ms" for seconds in times]
         if plan.method != "Get":
             cells = [f"{64 / seconds:.0f} MiB/s" for seconds in times]
         cells.append(f"{routed / plain:.2f}, {routed / tls:.2f}")
-        print(f"| {case} | {setup.round_trip_ms} ms, {leg} | {' | '.join(cells)} |", flush=True)
+        print(f"| {case} | {setup.round_trip_ms} ms, {hop} | {' | '.join(cells)} |", flush=True)
 
     print(
         "| case | round trip, leg | direct | direct with TLS | through nodes | time ÷ both |\n|---|---|---|---|---|---|"
@@ -59,8 +59,8 @@ def print_times(binaries: Path) -> None:
             row(testbed, f"response of {name}", Setup("peer", 50), replace(TINY, responses=(1, size)))
             row(testbed, f"request of {name}", Setup("peer", 50), replace(TINY, requests=(1, size)))
         row(testbed, "tiny call beside 100 responses of 60 KB", Setup("peer", 50), TINY, beside=100)
-    for leg, relayed in [*((leg, False) for leg in LEGS), ("peer", True)]:
-        for setup in Setup(leg, 50), Setup(leg, 100):
+    for hop, relayed in [*((hop, False) for hop in HOPS), ("peer", True)]:
+        for setup in Setup(hop, 50), Setup(hop, 100):
             with Testbed(binaries, relayed, setup) as testbed:
                 for method, direction in ("Watch", "responses"), ("Upload", "requests"):
                     messages: dict[str, Any] = {direction: (256, 256 * KIB)}
@@ -87,7 +87,7 @@ def stalled_row(testbed: Testbed, count: int, reader: str, size: int) -> bool:
             cells += [f"{sent}{'' if backed_up else ', still sending'}"]
             cells += [f"{(node.rss_bytes() - rss) / MIB:+.0f} MiB" for node, rss in zip(nodes, before, strict=True)]
             for node in nodes:
-                gauges = [it for name, it in node.metrics().items() if name.split("{")[0] == "p2p_buffered_bytes"]
+                gauges = [value for name, value in node.metrics().items() if name.split("{")[0] == "p2p_buffered_bytes"]
                 cells.append(f"{sum(gauges) / MIB:.0f} MiB" if gauges else "absent")
             others = {client.status(Plan("Get", (1, each), (1, each), timeout=15)) for each in (2, 100_000)}
             if (reply := bystander.send(bytes(1000))) != echo:

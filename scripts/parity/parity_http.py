@@ -47,7 +47,7 @@ def run(plans: list[Plan], port: int, host: str) -> list[dict[str, object]]:
             else:
                 exchange.run(stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT)))
             latest[exchange.plan.client] = exchange
-    return [exchange.seen for exchange in exchanges]
+    return [exchange.observed for exchange in exchanges]
 
 
 def start(cluster: Cluster, listener: int) -> int:
@@ -78,13 +78,15 @@ def compare(binaries: Path, seeds: range) -> bool:
         for seed in seeds:
             plans = generate(seed)
             # A Unix socket cannot be reset.
-            needs_reset = any(it.theme is Theme.CUT_RESPONSE and it.response.framing is Framing.NONE for it in plans)
+            needs_reset = any(
+                plan.theme is Theme.CUT_RESPONSE and plan.response.framing is Framing.NONE for plan in plans
+            )
             service = Random(seed).choice(["over-tcp", "over-tls", *([] if needs_reset else ["over-unix"])])
             paths = [pool.submit(run, plans, port, f"{service}.localhost:{listener}") for port in (server, listener)]
             running.append((seed, plans, service, paths))
         for seed, plans, service, paths in running:
             direct, routed = (path.result() for path in paths)
-            expect(all(it["server finished"] for it in direct), True, f"seed {seed} is served directly")
+            expect(all(observed["server finished"] for observed in direct), True, f"seed {seed} is served directly")
             verdict = "same" if direct == routed else "DIFFERENT"
             print(f"HTTP seed {seed}, {plans[1].theme} {service}: {verdict}", flush=True)
             if direct != routed:

@@ -13,13 +13,13 @@ from http.server import BaseHTTPRequestHandler
 
 from parity_http_scenarios import SAFE_VERBS, Framing, Headers, Plan, Theme
 from parity_link import spawn
-from parity_tcp_scenarios import DATA, LONG_PAUSE, TIMEOUT
+from parity_tcp_scenarios import DATA, LONG_DELAY, TIMEOUT
 
 CHUNK_SIZE = 50_000
 # These describe one connection, or one run.
 IGNORED_HEADERS = ("connection", "keep-alive", "transfer-encoding", "p2p-", "x-exchange")
 # The provider closes a connection to the server after an idle second. Within this time, it must still be open.
-KEPT_SECONDS = 0.8
+KEEPALIVE_SECONDS = 0.8
 EXCHANGES: dict[str, "Exchange"] = {}
 
 
@@ -68,7 +68,7 @@ class Exchange:
         self.plan = plan
         self.host = host
         self.id = uuid.uuid4().hex
-        self.seen: dict[str, object] = {}
+        self.observed: dict[str, object] = {}
         self.deliveries = 0
         self.began = 0.0
         self.connection: socket.socket | None = None
@@ -87,13 +87,13 @@ class Exchange:
         try:
             is_reusable = self.request(connection)
         except TimeoutError:
-            self.seen["response"] = "hangs"
+            self.observed["response"] = "hangs"
         except (OSError, HTTPException):
-            self.seen["response"] = "failed"
+            self.observed["response"] = "failed"
         if not is_reusable:
             connection.close()
-        self.seen["server finished"] = self.has_arrived.is_set() and self.is_served.wait(TIMEOUT / 2)
-        self.seen["repeated"] = self.deliveries > 1 and self.plan.verb not in SAFE_VERBS
+        self.observed["server finished"] = self.has_arrived.is_set() and self.is_served.wait(TIMEOUT / 2)
+        self.observed["repeated"] = self.deliveries > 1 and self.plan.verb not in SAFE_VERBS
 
     def request(self, connection: socket.socket) -> bool:
         plan = self.plan
@@ -117,11 +117,11 @@ class Exchange:
             send(connection, head, *(body[:1] if plan.awaits_response else body))
         with closing(HTTPResponse(connection, method=plan.verb)) as response:
             response.begin()
-            # Where a direct connection breaks, a proxy says so.
+            # Where a direct connection breaks, a proxy responds with an error.
             if response.status == 502 and "proxy-status" in response.headers:
                 raise ConnectionError
-            self.seen["response"] = response.status, response.reason, digest(self.read_body(connection, response))
-            self.seen |= {f"response {name}": it for name, it in comparable(response.getheaders()).items()}
+            self.observed["response"] = response.status, response.reason, digest(self.read_body(connection, response))
+            self.observed |= {f"response {name}": value for name, value in comparable(response.getheaders()).items()}
         if plan.awaits_response:
             send(connection, *body[1:])
         is_last = plan.theme in (Theme.HTTP_1_0, Theme.WEBSOCKET, Theme.ABANDONED, Theme.REFUSED_UPLOAD)
@@ -162,22 +162,22 @@ class Handler(BaseHTTPRequestHandler):
             return
         exchange = EXCHANGES[self.headers["x-exchange"]]
         exchange.deliveries += 1
-        exchange.seen["request"] = self.raw_requestline.rpartition(b" ")[0]
-        exchange.seen |= {f"request {name}": it for name, it in comparable(self.headers.items()).items()}
-        self.note_state(exchange)
+        exchange.observed["request"] = self.raw_requestline.rpartition(b" ")[0]
+        exchange.observed |= {f"request {name}": value for name, value in comparable(self.headers.items()).items()}
+        self.record_state(exchange)
         exchange.has_arrived.set()
         try:
             self.serve(exchange, exchange.plan)
         finally:
             exchange.is_served.set()
 
-    def note_state(self, exchange: Exchange) -> None:
+    def record_state(self, exchange: Exchange) -> None:
         if self.last and self.last.connection is not exchange.connection:
-            exchange.seen["meets another client's state"] = True
+            exchange.observed["meets another client's state"] = True
         previous = exchange.previous
         if previous and exchange.plan.theme is Theme.SEVERAL_CLIENTS:
-            is_recent = time.monotonic() - previous.began < KEPT_SECONDS
-            exchange.seen["has lost its own state"] = is_recent and self.last is not previous
+            is_recent = time.monotonic() - previous.began < KEEPALIVE_SECONDS
+            exchange.observed["has lost its own state"] = is_recent and self.last is not previous
         self.last = exchange
 
     def read_exactly(self, size: int) -> bytes:
@@ -203,7 +203,7 @@ class Handler(BaseHTTPRequestHandler):
             # Lets the response overtake the upload.
             time.sleep(0.3)
         if plan.theme is not Theme.REFUSED_UPLOAD:
-            exchange.seen["request body"] = digest(self.read_body())
+            exchange.observed["request body"] = digest(self.read_body())
         if plan.theme not in (Theme.NO_RESPONSE, Theme.EARLY_SUCCESS):
             self.respond(exchange, plan)
         if plan.theme in (Theme.NO_RESPONSE, Theme.CUT_RESPONSE):
@@ -221,10 +221,10 @@ class Handler(BaseHTTPRequestHandler):
         headers = [("Date", "Thu, 01 Jan 2026 00:00:00 GMT"), *plan.response.headers]
         head = encode_head(f"HTTP/1.1 {plan.status} As Planned", headers, framing, size)
         if plan.theme is Theme.LATE_HEAD:
-            time.sleep(LONG_PAUSE)
+            time.sleep(LONG_DELAY)
         self.wfile.write(head + b"welcome" * (plan.theme is Theme.WEBSOCKET))
         if plan.theme is Theme.LATE_BODY:
-            time.sleep(LONG_PAUSE)
+            time.sleep(LONG_DELAY)
         match plan.theme:
             case Theme.WEBSOCKET:
                 self.wfile.write(self.read_exactly(size))

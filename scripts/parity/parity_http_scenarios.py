@@ -140,4 +140,4 @@ def generate(seed: int) -> list[Plan]:
     theme = list(Theme)[seed % len(Theme)]
     if theme is Theme.SEVERAL_CLIENTS:
         return [generate_plan(rng, theme) for _ in range(30)]
-    return [generate_plan(rng, it) for it in (Theme.PLAIN, theme, Theme.PLAIN, Theme.PLAIN)]
+    return [generate_plan(rng, each_theme) for each_theme in (Theme.PLAIN, theme, Theme.PLAIN, Theme.PLAIN)]

@@ -71,15 +71,15 @@ class Pipe:
         while True:
             with self.changed:
                 self.changed.wait_for(lambda: self.chunks)
-            while (pause := max(self.chunks[0][0], self.link.stalled_until) - time.monotonic()) > 0:
-                time.sleep(pause)
+            while (delay := max(self.chunks[0][0], self.link.stalled_until) - time.monotonic()) > 0:
+                time.sleep(delay)
             due = []
             with self.changed:
                 while self.chunks and self.chunks[0][0] <= time.monotonic():
                     due.append(self.chunks.popleft()[1])
                 self.buffered -= sum(map(len, due))
                 self.changed.notify()
-            # If the sink is gone, the opposite pipe tells the source.
+            # If the sink is gone, the opposite pipe notifies the source.
             with suppress(OSError):
                 self.sink.sendall(b"".join(due))
             if not due[-1]:

@@ -16,7 +16,7 @@ from parity_scenarios import Scenario
 from parity_testbed import Client, Testbed
 
 # Seconds after which something counts as never happening: a single event, and all calls of a scenario.
-PATIENCE, CALLS_PATIENCE = 15, 60
+TIMEOUT, CALLS_TIMEOUT = 15, 60
 # The only differences that are excluded, and why.
 EXCLUDED_METADATA = {
     "p2p-principal": "added for the server (docs/services.md, What the server sees)",
@@ -28,10 +28,10 @@ EXCLUDED_METADATA = {
 Outcome = dict[str, str]
 
 
-def eventually(condition: Callable[[], object], patience: float = PATIENCE) -> None:
+def eventually(condition: Callable[[], object], timeout: float = TIMEOUT) -> None:
     """Waits for an event. If it does not come, the outcome shows that."""
     with suppress(Trouble):
-        wait_for(condition, "", patience)
+        wait_for(condition, "", timeout)
 
 
 class Bystander:
@@ -59,34 +59,36 @@ class Bystander:
         return "no response" if self.events.empty() else self.events.get()
 
 
-def show(metadata: Metadata | None) -> str:
+def format_metadata(metadata: Metadata | None) -> str:
     """HTTP keeps the order of values only within a key."""
     pairs = sorted((pair for pair in metadata or () if pair[0] not in EXCLUDED_METADATA), key=lambda pair: pair[0])
-    return str([(key, hashlib.sha256(it).hexdigest()[:8] if isinstance(it, bytes) else it) for key, it in pairs])
+    return str(
+        [(key, hashlib.sha256(value).hexdigest()[:8] if isinstance(value, bytes) else value) for key, value in pairs]
+    )
 
 
 def facts(call: Call) -> Outcome:
     plan, rpc = call.plan, call.rpc
-    found: dict[str, object] = {
+    observed: dict[str, object] = {
         "status": rpc.code().name if rpc.done() else "still running",
         "damaged messages": call.requests.damaged + call.responses.damaged,
         "server's deadline is later": any(left > (plan.timeout or 1e30) * 1.1 + 1 for _, left in call.executions),
     }
     if plan.interrupt:
         # How far the call came is a matter of timing. Without damage, each end has received a prefix.
-        found["executed twice"] = len(call.executions) > 1
-        found["still running at the server"] = bool(call.executions) and not call.ended_at_server.is_set()
+        observed["executed twice"] = len(call.executions) > 1
+        observed["still running at the server"] = bool(call.executions) and not call.ended_at_server.is_set()
     elif rpc.done():
-        found |= {
+        observed |= {
             "status message": rpc.details(),
             "executions": len(call.executions),
             "requests": call.requests.received,
             "responses": call.responses.received,
-            "request metadata": [show(metadata) for metadata, _ in call.executions],
-            "initial metadata": show(rpc.initial_metadata()),
-            "trailing metadata": show(rpc.trailing_metadata()),
+            "request metadata": [format_metadata(metadata) for metadata, _ in call.executions],
+            "initial metadata": format_metadata(rpc.initial_metadata()),
+            "trailing metadata": format_metadata(rpc.trailing_metadata()),
         }
-    return {name: str(value) for name, value in found.items()}
+    return {name: str(value) for name, value in observed.items()}
 
 
 def cancel_when_due(call: Call) -> None:
@@ -122,7 +124,7 @@ def run(testbed: Testbed, scenario: Scenario, direct: bool) -> Outcome:
         if paused := [call for call in calls if call.plan.paused]:
             # The longer the senders take, the likelier a hiccup of this process looks like a halt.
             quiet = 1 if any(call.requests.count > 1000 for call in paused) else 0.2
-            wait_until_backed_up(paused, quiet + 2 * client.link.round_trip, 2 * PATIENCE)
+            wait_until_backed_up(paused, quiet + 2 * client.link.round_trip, 2 * TIMEOUT)
             outcome["bystander beside paused readers"] = bystander.send(bytes(1000))
         for call in paused:
             if call.plan.interrupt == "backed up":
@@ -130,22 +132,22 @@ def run(testbed: Testbed, scenario: Scenario, direct: bool) -> Outcome:
             # A server must learn of an interruption without reading up to it.
             if not call.plan.interrupt or call.plan.paused == "client":
                 call.resumed.set()
-        eventually(lambda: not any(reader.is_alive() for reader in readers), CALLS_PATIENCE)
+        eventually(lambda: not any(reader.is_alive() for reader in readers), CALLS_TIMEOUT)
 
         time.sleep(max(0, client.link.stalled_until - time.monotonic()))
-        outcome["following call"] = client.status(Plan(requests=(1, 1000), timeout=PATIENCE))
+        outcome["following call"] = client.status(Plan(requests=(1, 1000), timeout=TIMEOUT))
         outcome["bystander after"] = bystander.send(None if bystander.rpc.done() else bytes(1000))
         outcome["bystander's end"] = bystander.send(None)
 
         # A call that is interrupted early may reach the server at any time, so take the facts of one moment.
         def settled() -> bool:
-            seen[:] = map(facts, calls)
-            return all(each.get("still running at the server") != "True" for each in seen)
+            observed[:] = map(facts, calls)
+            return all(each.get("still running at the server") != "True" for each in observed)
 
-        seen: list[Outcome] = []
+        observed: list[Outcome] = []
         eventually(settled)
         tallies: dict[str, Counter[str]] = {}
-        for index, each in zip(calls.values(), seen, strict=True):
+        for index, each in zip(calls.values(), observed, strict=True):
             for name, value in each.items():
                 tallies.setdefault(f"plan {index}, {name}", Counter())[value] += 1
         for name, tally in tallies.items():

@@ -7,7 +7,7 @@ from random import Random
 import grpc
 
 from parity_call import KINDS, Plan
-from parity_testbed import LEGS, Setup
+from parity_testbed import HOPS, Setup
 
 KIB, MIB = 1 << 10, 1 << 20
 # With the 5 bytes of its prefix, a message of 16,379 fills a frame, and one of 65,530 the initial window.
@@ -65,9 +65,9 @@ def concurrent_calls(random: Random, method: str, setup: Setup) -> Scenario:
 
 def slow_ends(random: Random, method: str, setup: Setup) -> Scenario:
     slow = [
-        replace(plan(random, method, MIB), send_pause=0.01),
-        replace(plan(random, method, MIB), client_read_pause=0.01),
-        replace(plan(random, method, MIB), server_read_pause=0.01),
+        replace(plan(random, method, MIB), send_delay=0.01),
+        replace(plan(random, method, MIB), client_read_delay=0.01),
+        replace(plan(random, method, MIB), server_read_delay=0.01),
         *(flood(plan(random, method, KIB), reader, 50, 60_000) for reader in ("client", "server")),
     ]
     return Scenario("slow ends", replace(setup, small_windows=random.random() < 0.5), [(each, 1) for each in slow])
@@ -107,7 +107,7 @@ def cancellations(random: Random, method: str, setup: Setup) -> Scenario:
 
 def backed_up_cancellations(random: Random, method: str, setup: Setup) -> Scenario:
     stream = flood(plan(random, method, KIB), "client" if method == "Watch" else "server", 200, 60_000)
-    # Before and after the response has begun.
+    # Before and after the response has started.
     streams = [stream, replace(stream, responses=(stream.responses[0] or 1, stream.responses[1]), responds_first=True)]
     calls = [(replace(each, interrupt="backed up"), random.choice([5, 15])) for each in streams]
     return Scenario("backed-up cancellations", replace(setup, small_windows=True), calls)
@@ -142,5 +142,5 @@ def generate(seed: int) -> Scenario:
     random = Random(seed)
     turn, theme = divmod(seed, len(THEMES))
     token, schema = random.random() < 0.5, random.random() < 0.5
-    setup = Setup(LEGS[(turn + theme) % len(LEGS)], random.choice([0, 2, 20, 50, 100]), token, schema)
+    setup = Setup(HOPS[(turn + theme) % len(HOPS)], random.choice([0, 2, 20, 50, 100]), token, schema)
     return THEMES[theme](random, list(KINDS)[turn % len(KINDS)], setup)

@@ -10,7 +10,7 @@ from pathlib import Path
 from harness import http_nodes
 from harness.nodes import Cluster
 from harness.process import free_ports, wait_for
-from parity_tcp_scenarios import LONG_PAUSE, OUTAGE, TIMEOUT, End, Scenario, transfer
+from parity_tcp_scenarios import LONG_DELAY, OUTAGE, TIMEOUT, End, Scenario, transfer
 
 # Each seed takes four sockets, and 1,024 open files are a common limit.
 BATCH = 100
@@ -56,7 +56,7 @@ class Testbed:
             pairs = [[Scenario(seed, *self.connect(stack, direct)) for direct in (True, False)] for seed in seeds]
             client, server = self.connect(stack, False)
             for end in client, server:
-                end.socket.settimeout(LONG_PAUSE - 5)
+                end.socket.settimeout(LONG_DELAY - 5)
             bystander = set()
             for step in Scenario.exchange, Scenario.end:
                 if cuts_nodes and step is Scenario.end:
@@ -70,14 +70,16 @@ class Testbed:
                 for future in running:
                     future.result()
         for seed, (direct, routed) in zip(seeds, pairs, strict=True):
-            verdict = "same" if direct.seen == routed.seen else "DIFFERENT"
+            verdict = "same" if direct.observed == routed.observed else "DIFFERENT"
             print(f"TCP seed {seed}, {routed.theme}: {verdict} ({routed.seconds:.1f} s)", flush=True)
-            if direct.seen != routed.seen:
+            if direct.observed != routed.observed:
                 failed.append(f"seed {seed}")
-                print(f"  direct: {direct.seen}\n  nodes:  {routed.seen}")
+                print(f"  direct: {direct.observed}\n  nodes:  {routed.observed}")
         if bystander != {((1, "open"), "None")}:
             failed.append(f"the bystander, which saw {bystander}")
-        wait_for(lambda: not any(it.metric("p2p_tcp_connections") for it in self.nodes), "all have ended", pause=0.5)
+        wait_for(
+            lambda: not any(node.metric("p2p_tcp_connections") for node in self.nodes), "all have ended", interval=0.5
+        )
         return failed
 
 

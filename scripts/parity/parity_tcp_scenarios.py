@@ -15,7 +15,7 @@ DATA = memoryview(random.Random(0).randbytes(max(SIZES)))
 TIMEOUT = 90
 OUTAGE = 15
 # Longer than a node waits for a silent host.
-LONG_PAUSE = 42
+LONG_DELAY = 42
 
 
 @dataclass
@@ -54,7 +54,7 @@ class End:
         return bool(poll.poll(TIMEOUT * 1000))
 
 
-def transfer(sender: End, receiver: End, size: int, pause: float = 0, then: Callable[[], None] | None = None) -> object:
+def transfer(sender: End, receiver: End, size: int, delay: float = 0, then: Callable[[], None] | None = None) -> object:
     """The receiver pauses first. With `then`, which the sender does last, it reads to the end."""
 
     def send() -> None:
@@ -64,7 +64,7 @@ def transfer(sender: End, receiver: End, size: int, pause: float = 0, then: Call
 
     with ThreadPoolExecutor(1) as pool:
         sent = pool.submit(send)
-        time.sleep(pause)
+        time.sleep(delay)
         return receiver.read(size + bool(then)), repr(sent.exception())
 
 
@@ -74,12 +74,12 @@ def half_close(one: End, other: End, rng: random.Random) -> object:
 
 def late_response(one: End, other: End, rng: random.Random) -> object:
     request = half_close(one, other, rng)
-    time.sleep(rng.choice([0, 1, LONG_PAUSE]))
+    time.sleep(rng.choice([0, 1, LONG_DELAY]))
     return request, transfer(other, one, rng.choice(SIZES), then=other.socket.close)
 
 
 def close_before_read(one: End, other: End, rng: random.Random) -> object:
-    return transfer(one, other, rng.choice(SIZES[-3:]), LONG_PAUSE, one.socket.close)
+    return transfer(one, other, rng.choice(SIZES[-3:]), LONG_DELAY, one.socket.close)
 
 
 def leak(one: End, other: End, rng: random.Random) -> object:
@@ -87,9 +87,9 @@ def leak(one: End, other: End, rng: random.Random) -> object:
 
 
 def reset(one: End, other: End, rng: random.Random) -> object:
-    seen = rng.random() < 0.5 and half_close(other, one, rng)
+    observed = rng.random() < 0.5 and half_close(other, one, rng)
     one.reset()
-    return seen, other.read()
+    return observed, other.read()
 
 
 def reset_after_message(one: End, other: End, rng: random.Random) -> object:
@@ -113,9 +113,9 @@ def outage(one: End, other: End, rng: random.Random) -> object:
 
 
 def vanish(one: End, other: End, rng: random.Random) -> object:
-    seen = rng.random() < 0.5 and half_close(one, other, rng)
+    observed = rng.random() < 0.5 and half_close(one, other, rng)
     one.cut(2 * TIMEOUT)
-    return seen, other.fails()
+    return observed, other.fails()
 
 
 def vanish_before_write(one: End, other: End, rng: random.Random) -> object:
@@ -137,7 +137,7 @@ class Scenario:
         self.ending = ENDINGS[seed // 2 % len(ENDINGS)]
         self.ends = (server, client) if seed % 2 else (client, server)
         self.theme = f"{self.ending.__name__} by the {'server' if seed % 2 else 'client'}"
-        self.seen: list[object] = []
+        self.observed: list[object] = []
         self.seconds = 0.0
 
     def exchange(self) -> None:
@@ -145,12 +145,15 @@ class Scenario:
         with ThreadPoolExecutor(1) as pool:
             for _ in range(self.rng.randint(1, 3)):
                 back = pool.submit(transfer, other, one, self.rng.choice(SIZES), self.rng.choice([0, 0.5]))
-                self.seen += [transfer(one, other, self.rng.choice(SIZES), self.rng.choice([0, 0.5])), back.result()]
+                self.observed += [
+                    transfer(one, other, self.rng.choice(SIZES), self.rng.choice([0, 0.5])),
+                    back.result(),
+                ]
 
     def end(self) -> None:
         began = time.monotonic()
         try:
-            self.seen.append(self.ending(*self.ends, self.rng))
+            self.observed.append(self.ending(*self.ends, self.rng))
         except OSError as error:
-            self.seen.append(repr(error))
+            self.observed.append(repr(error))
         self.seconds = time.monotonic() - began

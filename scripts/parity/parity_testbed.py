@@ -19,7 +19,7 @@ from harness.process import free_ports, wait_for
 from parity_call import Call, Metadata, Plan, handlers
 from parity_link import Link
 
-LEGS = ["client", "peer", "upstream"]
+HOPS = ["client", "peer", "upstream"]
 # grpcio's receive windows grow to megabytes. These stay small, so that a paused reader soon backs up into the nodes.
 SMALL_WINDOWS = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 4096)]
 SCHEMA = """syntax = "proto3";
@@ -38,7 +38,7 @@ service Typed {
 @dataclass(frozen=True)
 class Setup:
     # Where the path through nodes has its delay and stalls.
-    leg: str = "peer"
+    hop: str = "peer"
     round_trip_ms: int = 0
     token: bool = False
     schema: bool = True
@@ -65,21 +65,21 @@ class Client:
 
 
 class Testbed(ExitStack):
-    """If `relayed`, the provider is outbound-only, and the peer leg leads through a third node.
+    """If `relayed`, the provider is outbound-only, and the peer hop leads through a third node.
 
-    The round trip of `lasting` holds from the start, and only its leg has a forwarder, so that both paths pay for one.
+    The round trip of `lasting` holds from the start, and only its hop has a forwarder, so that both paths pay for one.
     Otherwise the nodes see a route that changes with each client.
     """
 
     def __init__(self, binaries: Path, relayed: bool = False, lasting: Setup | None = None) -> None:
         super().__init__()
-        self.links = {name: Link() for name in ["direct", *LEGS]}
+        self.links = {name: Link() for name in ["direct", *HOPS]}
         self.nodes: dict[str, Node] = {}
         self.endpoints: dict[str, str] = {}
         self.relayed = relayed
         self.lasting = lasting
         if lasting:
-            self.links[lasting.leg].round_trip = self.round_trip(lasting, direct=False)
+            self.links[lasting.hop].round_trip = self.round_trip(lasting, direct=False)
         with ExitStack() as stack:
             self.cluster = stack.enter_context(Cluster(binaries, ["entry", "relay", "provider"]))
             self.start_node("entry", {"relay_enabled": False} if relayed else {})
@@ -92,11 +92,14 @@ class Testbed(ExitStack):
                 stack.callback(self.start_server(package, options).stop, 0)
             for schema, small in (True, True), (True, False), (False, True), (False, False):
                 with self.client(Setup(schema=schema, small_windows=small), direct=False) as client:
-                    wait_for(partial(lambda it: it.status(Plan(timeout=5)) == "OK", client), f"{client.service} works")
+                    wait_for(
+                        partial(lambda client: client.status(Plan(timeout=5)) == "OK", client),
+                        f"{client.service} works",
+                    )
             self.push(stack.pop_all())
 
-    def forward(self, leg: str, port: int) -> str:
-        return f"127.0.0.1:{port}" if self.lasting and self.lasting.leg != leg else self.links[leg].forward(port)
+    def forward(self, hop: str, port: int) -> str:
+        return f"127.0.0.1:{port}" if self.lasting and self.lasting.hop != hop else self.links[hop].forward(port)
 
     def start_node(self, name: str, settings: dict[str, Any]) -> None:
         port = free_ports(1)[0]
@@ -126,7 +129,7 @@ class Testbed(ExitStack):
 
     def round_trip(self, setup: Setup, direct: bool) -> float:
         """A relayed call crosses the peer link twice."""
-        return setup.round_trip_ms / 1000 / (2 if self.relayed and setup.leg == "peer" and not direct else 1)
+        return setup.round_trip_ms / 1000 / (2 if self.relayed and setup.hop == "peer" and not direct else 1)
 
     @contextmanager
     def client(self, setup: Setup, direct: bool) -> Iterator[Client]:
@@ -146,7 +149,7 @@ class Testbed(ExitStack):
             tls = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in files))
             endpoint = self.endpoints[f"{package} with TLS"] if direct else self.entry
             channel = grpc.secure_channel(endpoint, tls, [*options, ("grpc.ssl_target_name_override", "localhost")])
-        link = self.links["direct" if direct else setup.leg]
+        link = self.links["direct" if direct else setup.hop]
         before = link.round_trip
         link.round_trip = before or self.round_trip(setup, direct)
         try:

@@ -29,7 +29,9 @@ LOOKBACK = dict.fromkeys(("P2pMethodFails", "P2pServiceFlaps"), 5 * SECONDS["m"]
 
 def speed_up(rules: str) -> str:
     """Shortens each `for:` and each range of Prometheus rules alike, so that alerts can fire within a rehearsal."""
-    return re.sub(r"(for: |\[)(\d+)([mhd])\b", lambda it: f"{it[1]}{int(it[2]) * SECONDS[it[3]] // SPEED}s", rules)
+    return re.sub(
+        r"(for: |\[)(\d+)([mhd])\b", lambda match: f"{match[1]}{int(match[2]) * SECONDS[match[3]] // SPEED}s", rules
+    )
 
 
 @dataclass
@@ -58,7 +60,7 @@ class Alarms:
         self.ledger = ledger
         self.coordinators = coordinators
         self.prometheus = prometheus
-        self.seen: list[Alarm] = []
+        self.history: list[Alarm] = []
         self.current: dict[tuple[str, str], Alarm] = {}
         self.faults: list[Fault] = []
         self.sampled_at = -math.inf
@@ -89,13 +91,15 @@ class Alarms:
 
     def record(self, alarms: list[Alarm]) -> None:
         self.sampled_at = time.monotonic()
-        self.current = {(it.kind, it.subject): self.current.get((it.kind, it.subject), it) for it in alarms}
+        self.current = {
+            (alarm.kind, alarm.subject): self.current.get((alarm.kind, alarm.subject), alarm) for alarm in alarms
+        }
         for alarm in self.current.values():
             alarm.end = self.sampled_at
             if not alarm.start:
                 alarm.start = self.sampled_at
-                self.seen.append(alarm)
-                self.ledger.note(f"    {alarm.kind} {alarm.subject}: {alarm.text}")
+                self.history.append(alarm)
+                self.ledger.log(f"    {alarm.kind} {alarm.subject}: {alarm.text}")
 
     @contextmanager
     def fault(self, *subjects: str) -> Iterator[None]:
@@ -109,18 +113,20 @@ class Alarms:
         """Waits until the current fault is named."""
         start = self.faults[-1].start
         wait_for(
-            lambda: any(it.subject == subject and it.kind in kinds and it.end > start for it in self.seen),
+            lambda: any(
+                alarm.subject == subject and alarm.kind in kinds and alarm.end > start for alarm in self.history
+            ),
             f"{' or '.join(kinds)} names {subject}",
             max(start + timeout - time.monotonic(), INTERVAL),
-            pause=0.2,
+            interval=0.2,
         )
 
     def await_alert(self, subject: str, name: str) -> None:
         self.await_finding(subject, name, timeout=TIMEOUT + SECONDS["m"] / SPEED + ALERT_DELAY)
 
     def has_cause(self, alarm: Alarm) -> bool:
-        faults = (it for it in self.faults if alarm.subject in ("", *it.subjects))
-        return any(it.start <= alarm.end and alarm.start <= it.end + TIMEOUT for it in faults)
+        faults = (fault for fault in self.faults if alarm.subject in ("", *fault.subjects))
+        return any(fault.start <= alarm.end and alarm.start <= fault.end + TIMEOUT for fault in faults)
 
     def is_due(self, alarm: Alarm) -> bool:
         """Whether it was brief, or a fault explains it. A finding may flicker once; an alert may not."""
@@ -137,12 +143,18 @@ class Alarms:
             time.sleep(1)
         if not self.is_sampling():
             yield "findings or alerts cannot be read"
-        for alarm in self.seen:
+        for alarm in self.history:
             if not self.is_due(alarm):
                 when = f"{self.ledger.clock(alarm.start)} to {self.ledger.clock(alarm.end)}"
                 yield f"{when} false alarm: {alarm.kind} {alarm.subject}: {alarm.text}"
-        flickers = Counter(f"{it.kind} {it.subject}" for it in self.seen if not it.is_alert and not self.has_cause(it))
-        yield from (f"a false finding came {count} times: {it}" for it, count in flickers.items() if count > 1)
+        flickers = Counter(
+            f"{alarm.kind} {alarm.subject}"
+            for alarm in self.history
+            if not alarm.is_alert and not self.has_cause(alarm)
+        )
+        yield from (
+            f"a false finding came {count} times: {finding}" for finding, count in flickers.items() if count > 1
+        )
 
     def is_sampling(self) -> bool:
         return time.monotonic() - self.sampled_at < TIMEOUT

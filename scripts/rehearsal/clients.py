@@ -37,13 +37,13 @@ CACHE = ("db.cache.p2p.internal", 18001) if HAS_NODE else ("127.0.0.1", 16379)
 API = "shop-api.p2p.internal", 18001
 TIMEOUT = 10
 # Longer than a certificate lasts.
-LONG_PAUSE = 65
-# The pause between requests, and whether the connection stays open meanwhile.
+LONG_DELAY = 65
+# The delay between requests, and whether the connection stays open meanwhile.
 HABITS = {
     "steady": (0.4, True),
-    "idle": (LONG_PAUSE, True),
+    "idle": (LONG_DELAY, True),
     "brief": (2, False),
-    "rare": (LONG_PAUSE, False),
+    "rare": (LONG_DELAY, False),
     "busy": (0, True),
 }
 # A connection, which makes a request for each `next`, and yields the host that responded.
@@ -116,7 +116,7 @@ FAILURES = (grpc.RpcError, psycopg.Error, redis.RedisError, HTTPError, WebSocket
 
 
 def keep_requesting(kind: str, habit: str) -> None:
-    pause, stays_open = HABITS[habit]
+    delay, stays_open = HABITS[habit]
     while True:
         with closing(KINDS[kind]()) as connection:
             opened = since = time.monotonic()
@@ -134,8 +134,8 @@ def keep_requesting(kind: str, habit: str) -> None:
                     break
                 since = start
                 # The server paces a watch. A reader that lags would learn of a cut long after its cause.
-                time.sleep(0 if kind == "watch" else pause)
-        time.sleep(1 if stays_open else pause)
+                time.sleep(0 if kind == "watch" else delay)
+        time.sleep(1 if stays_open else delay)
 
 
 for argument in sys.argv[1:]:

@@ -92,7 +92,7 @@ class Company:
         self.standby = self.new_host("app-2", behind_nat=True)
         self.monitor = self.new_host("watch-1")
         self.alarms = Alarms(ledger, self.coordinators, self.monitor)
-        ledger.forbid("no rule names the intern", lambda it: it.user == "intern")
+        ledger.forbid("no rule names the intern", lambda request: request.user == "intern")
         self.report_denied = self.deny_report()
         outlived = Window("a stream outlives its token by ten minutes (behavior.md)", self.has_outlived_token)
         ledger.may_fail.append(outlived)
@@ -164,7 +164,7 @@ class Company:
             coordinator.run(f"p2pctl policy allow {service} --workload {user} --user {user} {listen} {options}")
 
     def deny_report(self) -> Window:
-        return self.ledger.forbid("the policy denies the report", lambda it: it.user == "report")
+        return self.ledger.forbid("the policy denies the report", lambda request: request.user == "report")
 
     def register(self, host: Host, service: str, options: str = "") -> None:
         host.run(f"p2pctl services register {service} {REGISTRATIONS[service]} --lease 40s {options}")
@@ -219,11 +219,11 @@ class Company:
     def connect(self, host: Host) -> None:
         """Offers shop.Orders and Redis on a host without a node."""
         credentials = f"--endpoint {self.nodes['web-1'].address}:8001 --ca ca_cert.pem --token @{host.name}.token"
-        for name, what in (
+        for name, description in (
             ("connect-grpc", "--listen 127.0.0.1:18000"),
             ("connect-tcp", "db.cache --listen 127.0.0.1:16379"),
         ):
-            host.start(name, f"p2pctl {credentials} services connect {what}", "shop", ready="127.0.0.1")
+            host.start(name, f"p2pctl {credentials} services connect {description}", "shop", ready="127.0.0.1")
 
     def replace_tokens(self, coordinator: Host) -> None:
         for subject, scope in SCOPES.items():
@@ -239,7 +239,7 @@ class Company:
             try:
                 self.replace_tokens(coordinator)
             except Trouble as trouble:
-                self.ledger.note(f"no new token from {coordinator.name}: {str(trouble).splitlines()[1]}")
+                self.ledger.log(f"no new token from {coordinator.name}: {str(trouble).splitlines()[1]}")
 
     def start_office(self) -> None:
         self.distribute_ca()
@@ -270,10 +270,12 @@ class Company:
     def may_pass(self, request: Request, host: Host) -> bool:
         """Whether the node of `host` may be on the way of a request."""
         providers = self.providers[SERVICE_OF[request.kind]]
-        ends = [request.provider] if request.is_on_stream else [it.name for it in providers]
-        is_relayed = any(it.behind_nat and it.name in ends for it in providers)
+        ends = [request.provider] if request.is_on_stream else [provider.name for provider in providers]
+        is_relayed = any(provider.behind_nat and provider.name in ends for provider in providers)
         is_relayed |= request.kind in NEED_DATABASE and self.primary.behind_nat
-        is_relayed |= any(it.start <= request.routed <= it.end and it.selects(request) for it in self.detours)
+        is_relayed |= any(
+            detour.start <= request.routed <= detour.end and detour.selects(request) for detour in self.detours
+        )
         return host.name in (self.entry_of(request), *ends) or (is_relayed and host in self.coordinators)
 
     def needs(self, request: Request, host: Host) -> bool:
@@ -296,7 +298,9 @@ class Company:
             alive = {name: member for name, member in host.members().items() if member["state"] == "alive"}
             if set(alive) != set(self.nodes):
                 yield f"{host.name} sees as alive: {sorted(alive)}"
-            if detoured := [name for name, it in alive.items() if it.get("via") and not it.get("outbound_only")]:
+            if detoured := [
+                name for name, member in alive.items() if member.get("via") and not member.get("outbound_only")
+            ]:
                 yield f"{host.name} still needs a relay for {detoured}"
         metrics = functools.cache(Host.metrics)
         for service, hosts in self.providers.items():
@@ -308,15 +312,19 @@ class Company:
         series = []
         for host in self.office, self.monitor:
             targets = json.loads(host.run(f"{api}/targets"))["data"]["activeTargets"]
-            scraped = {it["labels"].get("node_id"): it["labels"] for it in targets if it["health"] == "up"}
+            scraped = {
+                target["labels"].get("node_id"): target["labels"] for target in targets if target["health"] == "up"
+            }
             if missing := set(self.nodes) - set(scraped):
-                yield f"{host.name} does not scrape {sorted(missing)}: { {it['lastError'] for it in targets} }"
+                yield f"{host.name} does not scrape {sorted(missing)}: { {target['lastError'] for target in targets} }"
             series.append([scraped.get(name) for name in self.nodes])
         if series[0] != series[1]:
             yield f"the two configurations of Prometheus give different labels: {series}"
         for group in json.loads(self.monitor.run(f"{api}/rules"))["data"]["groups"]:
             yield from (
-                f"the rule {it['name']} fails: {it['lastError']}" for it in group["rules"] if it["health"] == "err"
+                f"the rule {rule['name']} fails: {rule['lastError']}"
+                for rule in group["rules"]
+                if rule["health"] == "err"
             )
 
     def settle(self) -> None:

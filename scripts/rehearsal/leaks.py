@@ -10,11 +10,11 @@ COMMANDS = ["doctor", "services list -o wide", "services list -o json", "cluster
 
 
 def violations(company: Company) -> Iterator[str]:
-    shown = {f"{path} of {host.name}": host.get(path) for host in company.nodes.values() for path in PATHS}
+    responses = {f"{path} of {host.name}": host.get(path) for host in company.nodes.values() for path in PATHS}
     for host in company.root, company.standby:
         for command in COMMANDS:
             if not host.attempt(f"p2pctl {command}").stdout and host is company.root:
                 yield f"p2pctl {command} prints nothing"
-    shown |= {str(log): log.read_text(errors="replace") for log in Path().glob("*/*.log")}
-    for source, text in shown.items():
+    responses |= {str(log): log.read_text(errors="replace") for log in Path().glob("*/*.log")}
+    for source, text in responses.items():
         yield from (f"a secret is in {source}: {line[:300]}" for line in text.splitlines() if SECRET in line)

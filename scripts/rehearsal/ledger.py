@@ -77,7 +77,7 @@ class Ledger:
         """Formats a monotonic time as the nodes' logs do."""
         return time.strftime("%H:%M:%S", time.gmtime(time.time() - time.monotonic() + at))
 
-    def note(self, event: str) -> None:
+    def log(self, event: str) -> None:
         print(f"{self.clock(time.monotonic())} [{time.monotonic() - self.origin:3.0f} s] {event}", flush=True)
 
     def follow(self, host: str, user: str, clients: list[str]) -> None:
@@ -113,27 +113,31 @@ class Ledger:
         return self.must_fail[-1]
 
     def unsettled(self, since: float) -> list[str]:
-        """Names the frequent clients that have not yet got what they should, in a request begun after `since`."""
+        """Names the frequent clients that have not yet got what they should, in a request started after `since`."""
         self.read()
         return [
             f"{client} of {user}@{host}: {last and (last.error or 'no new request')}"
             for (host, user, client), last in self.latest.items()
             if client.endswith(("steady", "brief"))
             and not (
-                last and last.start > since and bool(last.error) == any(it.contains(last) for it in self.must_fail)
+                last
+                and last.start > since
+                and bool(last.error) == any(window.contains(last) for window in self.must_fail)
             )
         ]
 
     def explain(self, failed: Request) -> str | None:
-        return next((it.reason for it in self.must_fail + self.may_fail if it.overlaps(failed)), None)
+        return next((window.reason for window in self.must_fail + self.may_fail if window.overlaps(failed)), None)
 
     def violations(self) -> Iterator[str]:
         self.read()
-        for request in sorted(self.requests, key=lambda it: it.end):
+        for request in sorted(self.requests, key=lambda request: request.end):
             if request.error:
                 wrong = "" if self.explain(request) else request.error
             else:
-                wrong = next((f"got through: {it.reason}" for it in self.must_fail if it.contains(request)), "")
+                wrong = next(
+                    (f"got through: {window.reason}" for window in self.must_fail if window.contains(request)), ""
+                )
             if wrong:
                 client = f"{request.kind}:{request.habit} of {request.user}@{request.host}"
                 yield f"{self.clock(request.end)} {client}, last at {request.provider or 'none'}: {wrong}"
@@ -143,5 +147,6 @@ class Ledger:
 
     def summary(self) -> Counter[str]:
         return Counter(
-            f"failed: {self.explain(it) or 'NO REASON'}" if it.error else "succeeded" for it in self.requests
+            f"failed: {self.explain(request) or 'NO REASON'}" if request.error else "succeeded"
+            for request in self.requests
         )

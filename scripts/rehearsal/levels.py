@@ -36,7 +36,7 @@ CONNECTION_COSTS = {"process_open_fds": 1, "p2p_runtime_tasks": 6}
 # A leaked connection is open at one node and in no pool of another, so only the sums over all nodes show it.
 CLUSTER = "the cluster"
 CLUSTER_TOLERANCES = {"connections outside pools": 24, "tunnels without a connection": 6}
-# A pool's limits for one peer: a connection per call thread and one for gossip; those for TCP services, or for legs.
+# A pool's limits for one peer: a connection per call thread and one for gossip; connections for TCP services or legs.
 CALL_THREADS = min(len(os.sched_getaffinity(0)), CALL_THREADS_MAX)
 TCP_CONNECTIONS = 12
 # The longest average time between two expiries: a dozen in ten minutes. A CA must outlast three signers.
@@ -62,8 +62,8 @@ def disk_usage(folder: Path) -> dict[str, float]:
     files = [*(folder / "state").iterdir(), *(folder / "etc/certs").iterdir()]
     return {
         "disk_files": len(files),
-        "disk_bytes": sum(it.stat().st_size for it in files if it.suffix != ".journal"),
-        "journal_bytes": sum(it.stat().st_size for it in files if it.suffix == ".journal"),
+        "disk_bytes": sum(file.stat().st_size for file in files if file.suffix != ".journal"),
+        "journal_bytes": sum(file.stat().st_size for file in files if file.suffix == ".journal"),
     }
 
 
@@ -79,16 +79,16 @@ class Series:
     """
 
     def __init__(self) -> None:
-        self.seen: set[str] = set()
+        self.known_series: set[str] = set()
         self.expected: dict[float, set[str]] = {}
 
     def count(self, metrics: dict[str, float]) -> int:
-        names = {it for it in metrics if "_bucket{" not in it}
+        names = {name for name in metrics if "_bucket{" not in name}
         started = metrics[STARTED]
         if started not in self.expected:
-            initial = {label for it in names for label in labels(it)}
-            self.expected[started] = {it for it in self.seen if labels(it) and labels(it) <= initial}
-        self.seen |= names
+            initial = {label for name in names for label in labels(name)}
+            self.expected[started] = {name for name in self.known_series if labels(name) and labels(name) <= initial}
+        self.known_series |= names
         return len(names | self.expected[started])
 
 
@@ -114,14 +114,16 @@ class Levels:
                     samples = [self.sample(host) for host in hosts]
                     sampled += samples
                     for name in *TOLERANCES, *CONNECTIONS, STARTED:
-                        self.samples[group, name].append(statistics.mean(it[name] for it in samples))
+                        self.samples[group, name].append(statistics.mean(sample[name] for sample in samples))
             if len(sampled) == sum(map(len, self.groups.values())):
                 self.sample_cluster(sampled)
             time.sleep(INTERVAL)
 
     def sample_cluster(self, nodes: list[dict[str, float]]) -> None:
         def total(name: str) -> float:
-            return sum(value for it in nodes for series, value in it.items() if series.partition("{")[0] == name)
+            return sum(
+                value for metrics in nodes for series, value in metrics.items() if series.partition("{")[0] == name
+            )
 
         self.samples[CLUSTER, STARTED].append(total(STARTED))
         unpooled = total("p2p_connections") - total("p2p_peer_connections")
@@ -150,7 +152,7 @@ class Levels:
             self.credentials[host.name, "CA"].add(expiry)
         if host in self.company.coordinators:
             signers = json.loads((host.folder / "state/identity_state.json").read_text())["token_signers"]
-            self.credentials[host.name, "token signer"] |= {it["created_at"] for it in signers}
+            self.credentials[host.name, "token signer"] |= {signer["created_at"] for signer in signers}
         return metrics
 
     def growth(self, group: str, name: str) -> float:
@@ -174,14 +176,14 @@ class Levels:
             for name, tolerance in self.tolerances(group).items():
                 growth = self.growth(group, name)
                 if growth > tolerance:
-                    samples = [round(it) for it in self.samples[group, name]]
+                    samples = [round(value) for value in self.samples[group, name]]
                     yield f"{name} of {group} has grown by {growth:.0f}, more than {tolerance:.0f}: {samples}"
-        for (node, kind), seen in self.credentials.items():
-            if len(seen) < (time.monotonic() - self.start) // PERIODS[kind]:
-                yield f"the {kind} of {node} was replaced only {len(seen) - 1} times"
+        for (node, kind), versions in self.credentials.items():
+            if len(versions) < (time.monotonic() - self.start) // PERIODS[kind]:
+                yield f"the {kind} of {node} was replaced only {len(versions) - 1} times"
 
     def summary(self) -> Iterator[str]:
         for name in TOLERANCES:
-            yield f"{max(self.growth(it, name) for it in self.groups):+9.0f} {name}, at the node where it grew most"
+            yield f"{max(self.growth(node, name) for node in self.groups):+9.0f} {name}, at the node where it grew most"
         for name in CLUSTER_TOLERANCES:
             yield f"{self.growth(CLUSTER, name):+9.0f} {name}"

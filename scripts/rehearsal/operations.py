@@ -31,7 +31,7 @@ from ledger import STREAMS, Request, Window
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
 ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (deploys.md)"
-PORTS_PAUSE = "a restart closes the TLS port, and pauses the listeners (operating.md)"
+PORTS_INTERRUPTED = "a restart closes the TLS port, and pauses the listeners (operating.md)"
 LASTING = (*STREAMS, "poll")
 # databases.md promises that TCP connections survive it.
 OUTAGE = 15
@@ -48,11 +48,13 @@ def operation(function: Operation) -> Operation:
 
 @contextmanager
 def crash_of(company: Company, host: Host) -> Iterator[None]:
-    company.ledger.note(f"  {host.name} crashes")
+    company.ledger.log(f"  {host.name} crashes")
     now, then = time.monotonic(), company.as_it_is()
     detour = Window("a relay may be the first to reach a node that returns", lambda _: True)
     with (
-        company.ledger.tolerating("a node on the way has crashed", lambda it: then.is_lost_in_crash(it, host, now)),
+        company.ledger.tolerating(
+            "a node on the way has crashed", lambda request: then.is_lost_in_crash(request, host, now)
+        ),
         company.alarms.fault(host.name, *company.providers),
     ):
         yield
@@ -63,12 +65,12 @@ def crash_of(company: Company, host: Host) -> Iterator[None]:
 
 def await_renewal(host: Host) -> None:
     before = host.certificate_expiry()
-    wait_for(lambda: host.certificate_expiry() > before, f"{host.name} renews", CERTIFICATE_TTL, pause=1)
+    wait_for(lambda: host.certificate_expiry() > before, f"{host.name} renews", CERTIFICATE_TTL, interval=1)
 
 
 def add_host(company: Company, random: Random) -> Host:
     host = company.new_host(f"app-{next(company.numbers)}", behind_nat=random.random() < 0.5)
-    company.ledger.note(f"  {host.name} joins{' behind NAT' * host.behind_nat}")
+    company.ledger.log(f"  {host.name} joins{' behind NAT' * host.behind_nat}")
     company.join(host, random.choice(company.coordinators))
     company.start_orders(host)
     company.register(host, "shop.Orders")
@@ -79,14 +81,14 @@ def add_host(company: Company, random: Random) -> Host:
 
 @operation
 def apply_and_roll_back_policy(company: Company, random: Random) -> None:
-    with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
+    with company.ledger.tolerating("the policy denies the report", lambda request: request.user == "report"):
         company.report_denied.close()
         host = random.choice(company.coordinators)
         (host.folder / "policy.yaml").write_text(host.run("p2pctl policy get"))
         company.allow(host, "report", "--nodes 'web-*' --file policy.yaml")
         host.run(f"{company.as_git(host)} policy apply policy.yaml")
     company.settle()
-    with company.ledger.tolerating("the policy denies the report", lambda it: it.user == "report"):
+    with company.ledger.tolerating("the policy denies the report", lambda request: request.user == "report"):
         host = random.choice(company.coordinators)
         host.run(f"{company.as_git(host)} policy rollback")
         time.sleep(SPREAD)
@@ -100,7 +102,7 @@ def read_slowly(company: Company, _random: Random) -> None:
     resident = host.processes["node"].rss_bytes
     before = resident()
     host.run(f"{sys.executable} {HERE / 'slow_readers.py'}", "shop")
-    wait_for(lambda: resident() < before + (16 << 20), f"{host.name} returns the memory of slow readers", pause=1)
+    wait_for(lambda: resident() < before + (16 << 20), f"{host.name} returns the memory of slow readers", interval=1)
 
 
 @operation
@@ -110,7 +112,7 @@ def mistype_policy(company: Company, random: Random) -> None:
     # The typo stays in the package, because a service that `providers` does not cover would be refused.
     (host.folder / "policy.yaml").write_text(re.sub(r"(db\.\w+)/", r"\1x/", host.run("p2pctl policy get")))
     with (
-        company.ledger.tolerating("the policy has a typo", lambda it: it.kind in (*NEED_DATABASE, "cache")),
+        company.ledger.tolerating("the policy has a typo", lambda request: request.kind in (*NEED_DATABASE, "cache")),
         company.alarms.fault("db.orders", "db.cache", "shop-api"),
     ):
         host.run(f"{company.as_git(host)} policy apply policy.yaml")
@@ -131,13 +133,13 @@ def refused_reload(company: Company, random: Random) -> None:
     host = random.choice(list(company.nodes.values()))
     config = host.folder / "etc/node.yaml"
     good = config.read_text()
-    # p2pctl runs as root, so only the node can find the first mistake.
-    for mistake in "access_log /etc/access.log", """listeners '[{listen: "127.0.0.1:8001"}]'""":
-        expect(host.attempt(f"p2pctl config set {mistake} --reload").returncode != 0, True, f"{mistake} is refused")
+    # p2pctl runs as root, so only the node can find the first error.
+    for invalid in "access_log /etc/access.log", """listeners '[{listen: "127.0.0.1:8001"}]'""":
+        expect(host.attempt(f"p2pctl config set {invalid} --reload").returncode != 0, True, f"{invalid} is refused")
         expect(config.read_text(), good, "the file after a refusal")
-    for mistake in "prot: 8001", f'services: [{{name: db.new, upstream: "postgres://shop:{SECRET}@127.0.0.1"}}]':
-        config.write_text(f"{good}{mistake}\n")
-        expect(host.attempt("p2pctl config reload").returncode != 0, True, f"{mistake} is refused")
+    for invalid in "prot: 8001", f'services: [{{name: db.new, upstream: "postgres://shop:{SECRET}@127.0.0.1"}}]':
+        config.write_text(f"{good}{invalid}\n")
+        expect(host.attempt("p2pctl config reload").returncode != 0, True, f"{invalid} is refused")
     config.write_text(good)
     host.run("p2pctl config reload")
 
@@ -158,7 +160,9 @@ def deploying(company: Company, host: Host, service: str, is_watched: bool = Tru
 
 def deploy(company: Company, host: Host, seconds_to_start: float = 0, fault: str = "") -> None:
     with ExitStack() as stack:
-        with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind == "watch" and it.provider == host.name):
+        with company.ledger.tolerating(
+            ENDED_BY_DRAIN, lambda request: request.kind == "watch" and request.provider == host.name
+        ):
             stack.enter_context(deploying(company, host, "shop.Orders", is_watched=not fault))
         host.stop("orders")
         host.start("orders", f"orders_server.py {host.name} {seconds_to_start} {fault}", "shop")
@@ -172,14 +176,14 @@ def rolling_deploy(company: Company, random: Random) -> None:
 
 @operation
 def rolling_deploy_of_api(company: Company, random: Random) -> None:
-    """With more clients beside one instance, so that its drain meets running POSTs. None may fail."""
+    """With more clients beside one instance, so that its drain meets running POSTs. No POST may fail."""
     hosts = company.providers["shop-api"]
     busy = random.choice(hosts)
     company.start_clients(busy, "shop", ["post:steady", "post:busy", "post:busy"])
     company.settle()
     for host in hosts:
         with ExitStack() as stack:
-            with company.ledger.tolerating(ENDED_BY_DRAIN, lambda it: it.kind in ("websocket", "poll")):
+            with company.ledger.tolerating(ENDED_BY_DRAIN, lambda request: request.kind in ("websocket", "poll")):
                 stack.enter_context(deploying(company, host, "shop-api"))
             # Killed, so that only the drain protects running requests.
             host.stop("api", signal.SIGKILL)
@@ -194,11 +198,14 @@ def bad_release(company: Company, random: Random) -> None:
     ledger = company.ledger
     host = random.choice(company.providers["shop.Orders"])
     fault = random.choice(["hang", "UNIMPLEMENTED", "INTERNAL", "NOT_FOUND", "RESOURCE_EXHAUSTED"])
-    ledger.note(f"  {fault} on {host.name}")
-    with ledger.tolerating("a bad release", lambda it: it.kind == "unary"), company.alarms.fault("shop.Orders"):
+    ledger.log(f"  {fault} on {host.name}")
+    with (
+        ledger.tolerating("a bad release", lambda request: request.kind == "unary"),
+        company.alarms.fault("shop.Orders"),
+    ):
         deploy(company, host, fault=fault)
         failed = int(host.run(f"{sys.executable} {HERE}/place_orders.py 200", "shop"))
-        ledger.note(f"  {failed} of 200 calls failed")
+        ledger.log(f"  {failed} of 200 calls failed")
         expect(failed <= 106, True, "at most 3 points more calls fail than under round robin")
         # If another client's call hangs first, all of these avoid the instance. The finding then shows the fault.
         expect(failed > 0 or fault == "hang", True, "some calls fail")
@@ -219,12 +226,15 @@ def is_resumed(company: Company, request: Request) -> bool:
 
 def restart(company: Company, host: Host) -> None:
     ledger = company.ledger
-    ledger.note(f"  {host.name} restarts")
+    ledger.log(f"  {host.name} restarts")
     then = company.as_it_is()
     with (
-        ledger.tolerating(PORTS_PAUSE, lambda it: then.entry_of(it) == host.name and not is_resumed(then, it)),
         ledger.tolerating(
-            ENDS_WITH_NODE, lambda it: it.kind in LASTING and then.may_pass(it, host) and not is_resumed(then, it)
+            PORTS_INTERRUPTED, lambda request: then.entry_of(request) == host.name and not is_resumed(then, request)
+        ),
+        ledger.tolerating(
+            ENDS_WITH_NODE,
+            lambda request: request.kind in LASTING and then.may_pass(request, host) and not is_resumed(then, request),
         ),
     ):
         host.restart_node()
@@ -259,11 +269,15 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
         list(pool.map(Host.restart_node, company.nodes.values()))
         company.settle()
     # A relay may be the first to reach a node that returns, also for a connection that was opened long before.
-    company.detours.append(Window("resumed", lambda it: is_resumed(company, it), start=0, end=time.monotonic()))
+    company.detours.append(
+        Window("resumed", lambda request: is_resumed(company, request), start=0, end=time.monotonic())
+    )
     for host in company.nodes.values():
         expect(host.metrics()["p2p_tcp_restart_resets_total"], 0, f"connections that {host.name} has reset")
     # What such a client wrote was dropped. Its node rightly reports that for 15 minutes, or until it restarts.
-    dropping = {it.host for it in company.ledger.requests if it.start > began and gave_up_connecting(it)}
+    dropping = {
+        request.host for request in company.ledger.requests if request.start > began and gave_up_connecting(request)
+    }
     if names := sorted(dropping & company.nodes.keys()):
         with company.alarms.fault(*names, "db.orders", "db.cache"):
             for name in names:
@@ -306,10 +320,10 @@ def revoke_and_replace_token(company: Company, random: Random) -> None:
     company.connect(laptop)
     company.start_clients(laptop, "shop", OFFICE)
     company.settle()
-    with ledger.tolerating("the token is revoked", lambda it: it.host == laptop.name):
+    with ledger.tolerating("the token is revoked", lambda request: request.host == laptop.name):
         random.choice(company.coordinators).run(f"p2pctl token revoke --token {token}")
         time.sleep(SPREAD)
-        revoked = ledger.forbid("the token is revoked", lambda it: it.host == laptop.name)
+        revoked = ledger.forbid("the token is revoked", lambda request: request.host == laptop.name)
         company.settle()
         revoked.close()
         issue()
@@ -323,7 +337,9 @@ def revoke_and_replace_token(company: Company, random: Random) -> None:
 def add_and_retire_host(company: Company, random: Random) -> None:
     host = add_host(company, random)
     company.stop_clients(host, "shop")
-    with company.ledger.tolerating(ENDS_WITH_NODE, lambda it: it.is_on_stream and it.provider == host.name):
+    with company.ledger.tolerating(
+        ENDS_WITH_NODE, lambda request: request.is_on_stream and request.provider == host.name
+    ):
         company.remove(host)
         host.run("p2pctl leave --yes")
     host.power_off()
@@ -355,14 +371,20 @@ def add_and_evict_host(company: Company, random: Random) -> None:
     host = add_host(company, random)
     ledger = company.ledger
     reason = "the host is evicted"
-    with ledger.tolerating(reason, lambda it: host.name in (it.host, it.provider) or it.kind == "unary"):
+    with ledger.tolerating(
+        reason, lambda request: host.name in (request.host, request.provider) or request.kind == "unary"
+    ):
         company.remove(host)
         random.choice(company.coordinators).run(f"p2pctl cluster evict {host.name} --yes")
         time.sleep(SPREAD)
         # Its clients may still reach its own process, and nobody else's may.
-        ledger.forbid(reason, lambda it: it.host != host.name and it.provider == host.name and not it.error)
+        ledger.forbid(
+            reason, lambda request: request.host != host.name and request.provider == host.name and not request.error
+        )
         host.stop("orders", signal.SIGKILL)
-        ledger.forbid(reason, lambda it: it.host == host.name and (bool(it.error) or it.provider != host.name))
+        ledger.forbid(
+            reason, lambda request: request.host == host.name and (bool(request.error) or request.provider != host.name)
+        )
     company.settle()
     company.stop_clients(host, "shop")
     host.power_off()
@@ -370,14 +392,16 @@ def add_and_evict_host(company: Company, random: Random) -> None:
 
 @operation
 def restore_worker(company: Company, random: Random) -> None:
-    # Behind NAT, a restored worker cannot be told from a copy, and has to join again.
-    host = random.choice([it for it in company.nodes.values() if it not in company.coordinators and not it.behind_nat])
+    # Behind NAT, a restored worker cannot be distinguished from a copy, and has to join again.
+    host = random.choice(
+        [node for node in company.nodes.values() if node not in company.coordinators and not node.behind_nat]
+    )
     host.take_snapshot()
     await_renewal(host)
     newer = host.certificate_expiry()
     with crash_of(company, host):
         host.restore_snapshot()
-    wait_for(lambda: host.certificate_expiry() >= newer, f"{host.name} renews", CERTIFICATE_TTL, pause=1)
+    wait_for(lambda: host.certificate_expiry() >= newer, f"{host.name} renews", CERTIFICATE_TTL, interval=1)
 
 
 @operation
@@ -396,7 +420,7 @@ def restore_coordinator(company: Company, random: Random) -> None:
 @operation
 def promote_standby(company: Company, _random: Random) -> None:
     with (
-        company.ledger.tolerating("the database has no primary", lambda it: it.kind in NEED_DATABASE),
+        company.ledger.tolerating("the database has no primary", lambda request: request.kind in NEED_DATABASE),
         company.alarms.fault("db.orders", "shop-api"),
     ):
         company.primary.stop("postgresql", signal.SIGINT)
@@ -419,7 +443,7 @@ def lose_coordinator(company: Company, random: Random) -> None:
         company.alarms.await_finding(host.name, "node_down")
         # Long enough for renewals to fall due, and short of the third of their lifetime that other CAs have left.
         company.alarms.await_alert(host.name, "P2pNodeDown")
-        company.ledger.note(f"  {host.name} returns")
+        company.ledger.log(f"  {host.name} returns")
         host.start_node()
     company.nodes[host.name] = host
 
@@ -432,10 +456,10 @@ def short_outage(company: Company, random: Random) -> None:
     # No connection outlasts its certificates, which are short here. A renewal proves those of both ends anew.
     await_renewal(host)
     peers = [company.primary, company.standby, *company.coordinators]
-    remaining = {it: it.certificate_expiry() - time.time() for it in peers}
+    remaining = {peer: peer.certificate_expiry() - time.time() for peer in peers}
     # TCP's backoff may double the outage, and a certificate of the last seconds may not be proved yet.
     expiring = [
-        it for it, left in remaining.items() if left < 2 * OUTAGE or CERTIFICATE_TTL - 3 < left <= CERTIFICATE_TTL
+        peer for peer, left in remaining.items() if left < 2 * OUTAGE or CERTIFICATE_TTL - 3 < left <= CERTIFICATE_TTL
     ]
 
     def may_fail(request: Request) -> bool:
@@ -445,17 +469,17 @@ def short_outage(company: Company, random: Random) -> None:
 
     def may_expire(request: Request) -> bool:
         is_cut_off = company.entry_of(request) == host.name and request.opened < start + 2 * OUTAGE + LAST_CALLS
-        return is_cut_off and request.kind in LASTING and any(then.may_pass(request, it) for it in expiring)
+        return is_cut_off and request.kind in LASTING and any(then.may_pass(request, peer) for peer in expiring)
 
     start, then = time.monotonic(), company.as_it_is()
     company.ledger.may_fail.append(
         Window("a certificate expires in an outage (behavior.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
     # When the network returns, a relay may connect before TCP repeats its attempt on the direct path.
-    detour = Window("the direct path is not back yet", lambda it: company.entry_of(it) == host.name)
+    detour = Window("the direct path is not back yet", lambda request: company.entry_of(request) == host.name)
     company.detours.append(detour)
     time.sleep(1)
-    company.ledger.note(f"  {host.name} is offline; expiring meanwhile: {[it.name for it in expiring]}")
+    company.ledger.log(f"  {host.name} is offline; expiring meanwhile: {[peer.name for peer in expiring]}")
     with (
         company.ledger.tolerating("the network is down", may_fail),
         company.alarms.fault(host.name, *company.providers),
@@ -477,13 +501,13 @@ def cut_uplink_of_office(company: Company, _random: Random) -> None:
     company.settle()
     # Certificates are short here, and cannot be renewed meanwhile.
     wait_for(
-        lambda: all(it.certificate_expiry() - time.time() > 2 * OUTAGE for it in (host, server)),
+        lambda: all(node.certificate_expiry() - time.time() > 2 * OUTAGE for node in (host, server)),
         "both have certificates that outlast the outage",
         CERTIFICATE_TTL,
-        pause=1,
+        interval=1,
     )
     with (
-        company.ledger.tolerating("the uplink is down", lambda it: it.host != host.name),
+        company.ledger.tolerating("the uplink is down", lambda request: request.host != host.name),
         company.alarms.fault(host.name, server.name, *company.providers),
     ):
         server.go_offline(OUTAGE)

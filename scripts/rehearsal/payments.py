@@ -6,7 +6,9 @@ from pathlib import Path
 
 
 def violations() -> list[str]:
-    taken = Counter(it for log in Path().glob("*/api.log") for it in re.findall(r"payment \w{32}", log.read_text()))
+    taken = Counter(
+        payment for log in Path().glob("*/api.log") for payment in re.findall(r"payment \w{32}", log.read_text())
+    )
     if not taken:
         return ["shop-api took no payment"]
     return [f"shop-api took {payment} {count} times" for payment, count in taken.items() if count > 1]

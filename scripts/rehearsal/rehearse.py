@@ -31,7 +31,7 @@ from ledger import Ledger
 from levels import Levels
 from operations import OPERATIONS
 
-LINES_SHOWN = 30
+LINES_PRINTED = 30
 
 
 def operate(company: Company, names: list[str], random: Random, seconds: float) -> None:
@@ -40,7 +40,7 @@ def operate(company: Company, names: list[str], random: Random, seconds: float) 
     first_round = random.sample(names, len(names))
     while first_round or time.monotonic() < end:
         name = first_round.pop() if first_round else random.choice(names)
-        company.ledger.note(name)
+        company.ledger.log(name)
         OPERATIONS[name](company, random)
         company.settle()
         time.sleep(random.uniform(0, 8))
@@ -49,7 +49,7 @@ def operate(company: Company, names: list[str], random: Random, seconds: float) 
 def print_logs() -> None:
     for log in sorted([*Path().glob("*/node.log"), *Path().glob("*/connect-*.log")]):
         lines = [line for line in log.read_text().splitlines() if not re.search(" INFO |refused a caller", line)]
-        print(f"\n--- {log}, without INFO and denials", *lines[-LINES_SHOWN:], sep="\n")
+        print(f"\n--- {log}, without INFO and denials", *lines[-LINES_PRINTED:], sep="\n")
 
 
 def rehearse(arguments: argparse.Namespace) -> int:
@@ -60,7 +60,7 @@ def rehearse(arguments: argparse.Namespace) -> int:
     prepare_hosts(arguments.binaries)
     released.protoc(f"-I{HERE}", "--python_out=.", "--grpc_python_out=.", HERE / "orders.proto")
     ledger = Ledger()
-    ledger.note(f"seed {arguments.seed}")
+    ledger.log(f"seed {arguments.seed}")
     try:
         company = Company(ledger)
         company.set_up()
@@ -77,8 +77,8 @@ def rehearse(arguments: argparse.Namespace) -> int:
     if violations:
         Path("violations.txt").write_text("\n".join(violations))
         print_logs()
-        print(f"\n{len(violations)} violations:", *violations[:LINES_SHOWN], sep="\n")
-    ledger.note(f"seed {arguments.seed} {'failed' if violations else 'passed'}")
+        print(f"\n{len(violations)} violations:", *violations[:LINES_PRINTED], sep="\n")
+    ledger.log(f"seed {arguments.seed} {'failed' if violations else 'passed'}")
     return int(bool(violations))
 
 

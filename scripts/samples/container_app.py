@@ -37,7 +37,7 @@ def serve() -> None:
         return str(dict(context.invocation_metadata()).get("p2p-principal")).encode()
 
     methods = {"Ask": grpc.unary_unary_rpc_method_handler(who)}
-    handlers = [grpc.method_handlers_generic_handler(f"{it}.Who", methods) for it in PROJECTS]
+    handlers = [grpc.method_handlers_generic_handler(f"{project}.Who", methods) for project in PROJECTS]
     server = grpc.server(ThreadPoolExecutor(4), handlers)
     server.add_insecure_port("127.0.0.1:50051")
     server.start()

@@ -48,7 +48,7 @@ class Stock:
 
 
 port, *features = sys.argv[1:]
-name = "".join(it.removeprefix("name=") for it in features if it.startswith("name="))
+name = "".join(feature.removeprefix("name=") for feature in features if feature.startswith("name="))
 server = grpc.server(ThreadPoolExecutor(16), compression=grpc.Compression.Gzip if "gzip" in features else None)
 stock_pb2_grpc.add_StockServicer_to_server(Stock(), server)
 checks = health.HealthServicer()

@@ -24,7 +24,7 @@ BEYOND = 400 * DAY
 # Seconds that a clock stays wrong: longer than the intervals for saving, cleaning up, renewing certificates, and
 # suspecting members.
 WRONG = 22
-PATIENCE = 60
+TIMEOUT = 60
 
 
 class Clocks:
@@ -77,13 +77,13 @@ class Campaign:
             raise Trouble(f"{name} has exited: {last}")
 
     def revoke(self, name: str, number: int) -> None:
-        """Revokes a token by its id, which is kept for 30 days, and one that would be valid for an hour."""
+        """Revokes a token by its id, which is kept for 30 days, and a token that would be valid for an hour."""
         at, jti = self.nodes[name].address, f"{name}-{number}"
         self.cluster.p2pctl("token", "revoke", "--jti", jti, at=at)
         token = self.cluster.p2pctl("token", "issue", "--subject", "somebody", "--scope", "*", "--ttl", "1h", at=at)
-        shown = json.loads(self.cluster.p2pctl("token", "inspect", token, "-o", "json", at=at))
+        inspected = json.loads(self.cluster.p2pctl("token", "inspect", token, "-o", "json", at=at))
         self.cluster.p2pctl("token", "revoke", "--token", token, at=at)
-        self.revoked |= {jti, shown["claims"]["jti"]}
+        self.revoked |= {jti, inspected["claims"]["jti"]}
 
     def missing(self, names: list[str]) -> str | None:
         """Describes what is wrong among these nodes; None if they all see each other alive."""
@@ -137,10 +137,10 @@ class Campaign:
         """Makes a clock jump and corrects it."""
         days, hours = divmod(abs(seconds) // HOUR, 24)
         how_far = f"{days} days" if days else f"{hours} h"
-        what = f"{name} {how_far} {'ahead' if seconds > 0 else 'back'}{', with restarts' if restart else ''}"
+        description = f"{name} {how_far} {'ahead' if seconds > 0 else 'back'}{', with restarts' if restart else ''}"
         others = [other for other in self.ports if other != name]
-        print(what, end="", flush=True)
-        begun = time.monotonic()
+        print(description, end="", flush=True)
+        started = time.monotonic()
         if restart:
             self.kill(name)
         self.clocks.set(name, seconds)
@@ -149,10 +149,10 @@ class Campaign:
         elif name == "c1" and 0 < seconds < BEYOND:
             self.cluster.p2pctl("token", "revoke", "--jti", f"{name}-{seconds}", at=self.nodes[name].address)
             self.revoked.add(f"{name}-{seconds}")
-        while time.monotonic() - begun < WRONG:
+        while time.monotonic() - started < WRONG:
             missing = self.missing(others)
             if missing:
-                raise Trouble(f"while {what}: {missing}")
+                raise Trouble(f"while {description}: {missing}")
             time.sleep(0.2)
         if restart:
             self.end(name)
@@ -160,7 +160,7 @@ class Campaign:
         if restart:
             self.start(name)
         righted = time.monotonic()
-        self.well(list(self.ports), f"after {what}")
+        self.well(list(self.ports), f"after {description}")
         print(f": recovered after {time.monotonic() - righted:.1f} s", flush=True)
 
     def well(self, names: list[str], when: str) -> None:
@@ -172,7 +172,7 @@ class Campaign:
             return last is None
 
         try:
-            wait_for(look, when, patience=PATIENCE, pause=0.3)
+            wait_for(look, when, timeout=TIMEOUT, interval=0.3)
         except Trouble:
             raise Trouble(f"{when}: {last}") from None
 

@@ -1,16 +1,19 @@
-"""What a node says of findings."""
+"""The findings that a node reports."""
 
 import json
 
-from harness.process import PATIENCE, wait_for
+from harness.process import TIMEOUT, wait_for
 
 
 def findings(node):
-    return {(it["check"], it["subject"]) for it in json.loads(node.get("/health?stats")[1])["stats"]["findings"]}
+    return {
+        (finding["check"], finding["subject"])
+        for finding in json.loads(node.get("/health?stats")[1])["stats"]["findings"]
+    }
 
 
 def await_findings(node, *wanted):
-    wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * PATIENCE, pause=1)
+    wait_for(lambda: findings(node) == set(wanted), f"the findings are {wanted}", 2 * TIMEOUT, interval=1)
 
 
 def stats(pair):

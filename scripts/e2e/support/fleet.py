@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from harness.nodes import Cluster, Settings
-from harness.process import PATIENCE, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, wait_for
 
 from .mesh import Mesh
 from .server import Request, serve_http
@@ -82,7 +82,7 @@ class Fleet:
 
     def awaits(self, providers: str) -> None:
         """Waits until the coordinator lists these providers, as `services list` prints them."""
-        wait_for(lambda: f" {providers} " in self.services("c", "list"), providers, pause=0.2)
+        wait_for(lambda: f" {providers} " in self.services("c", "list"), providers, interval=0.2)
 
     def deploy(self, code: int, *flags: str, command: Sequence[str] | None = None, at: str = "c") -> str:
         self.restarted.clear()
@@ -105,7 +105,7 @@ class Fleet:
         def call() -> None:
             count = 0
             while not done.wait(0.02):
-                urlopen(f"http://127.0.0.1:{self.port}/", timeout=PATIENCE).close()
+                urlopen(f"http://127.0.0.1:{self.port}/", timeout=TIMEOUT).close()
                 count += 1
             assert count
 

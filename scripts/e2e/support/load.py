@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def load(requests, pause=0.05):
+def load(requests, interval=0.05):
     """Repeats each request from before the block until after it. All must succeed."""
     done = threading.Event()
 
@@ -16,7 +16,7 @@ def load(requests, pause=0.05):
         while not is_last:
             is_last = done.is_set()
             assert request() == (200, b"")
-            time.sleep(pause)
+            time.sleep(interval)
 
     with ThreadPoolExecutor(len(requests)) as pool:
         clients = []

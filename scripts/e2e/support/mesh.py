@@ -92,7 +92,7 @@ class Mesh:
         self.cluster.p2pctl("policy", "allow", service, *workload, *flags)
 
     def route(self, *routes: dict[str, object]) -> None:
-        """Replaces the routes of the policy in force."""
+        """Replaces the routes of the current policy."""
         document = self.cluster.p2pctl("policy", "get").partition("\nroutes:")[0]
         self.cluster.apply(f"{document}\nroutes: {json.dumps(routes)}\n")
 
@@ -112,7 +112,7 @@ class Mesh:
 
     def await_state(self, at: str, service: str, state: str | None = "serving") -> None:
         """Waits until a node lists the service in `state`; with None, until it does not list it."""
-        wait_for(lambda: self.listed(at, service).get("state") == state, f"{service} is {state} at {at}", pause=0.2)
+        wait_for(lambda: self.listed(at, service).get("state") == state, f"{service} is {state} at {at}", interval=0.2)
 
     def await_instances(self, at: str, service: str, count: int) -> None:
         """Waits until a node lists exactly `count` instances, which all serve."""

@@ -3,7 +3,7 @@
 import time
 from http.client import HTTPConnection
 
-from harness.process import PATIENCE
+from harness.process import TIMEOUT
 
 from .server import Request
 
@@ -18,7 +18,7 @@ def respond_by_path(request: Request) -> None:
 
 
 def open_events(port: int) -> HTTPConnection:
-    client = HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    client = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     client.request("GET", "/events")
     assert client.getresponse().status == 200
     return client

@@ -31,7 +31,9 @@ class PayServer(reflection_pb2_grpc.ServerReflectionServicer):  # type: ignore[m
         self.health = health.HealthServicer()
         self.server = grpc.server(ThreadPoolExecutor(8))
         do = grpc.unary_unary_rpc_method_handler(lambda *_: name.encode())
-        self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(it, {"Do": do}) for it in SERVICES])
+        self.server.add_generic_rpc_handlers(
+            [grpc.method_handlers_generic_handler(service, {"Do": do}) for service in SERVICES]
+        )
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(self, self.server)
         self.server.add_insecure_port(f"127.0.0.1:{self.port}")
@@ -49,7 +51,7 @@ class PayServer(reflection_pb2_grpc.ServerReflectionServicer):  # type: ignore[m
 
     def reflect(self, request: Any) -> dict[str, Any]:
         if request.HasField("list_services"):
-            return {"list_services_response": {"service": [{"name": it} for it in SERVICES]}}
+            return {"list_services_response": {"service": [{"name": service} for service in SERVICES]}}
         if (name := request.file_containing_symbol) not in SERVICES:
             return {"error_response": {"error_code": 5}}
         file = FileDescriptorProto(
@@ -86,7 +88,7 @@ class PayMesh(Mesh):
         return {call.code().name if call.exception() else call.result().decode() for call in calls}
 
     def awaits(self, service: str, *names: str) -> None:
-        wait_for(lambda: self.responders(service) == set(names), f"{service} is served by {names}", pause=0.1)
+        wait_for(lambda: self.responders(service) == set(names), f"{service} is served by {names}", interval=0.1)
 
     def methods(self) -> str:
         return self.cluster.p2pctl("rpc", "list")

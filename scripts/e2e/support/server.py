@@ -13,7 +13,7 @@ from socketserver import BaseRequestHandler, TCPServer, ThreadingTCPServer
 from typing import Any
 
 from harness.nodes import Cluster
-from harness.process import PATIENCE, free_ports
+from harness.process import TIMEOUT, free_ports
 
 # Takes a request's message and grpcio's context, and returns the response's message.
 GrpcMethod = Callable[[bytes, Any], bytes]
@@ -139,14 +139,14 @@ class Gate:
         self.passes = threading.Semaphore(0)
         stack.callback(self.open)
 
-    def hold(self, note: object) -> None:
-        """For the server: notes a request, and waits."""
-        self.arrivals.put(note)
-        self.passes.acquire(timeout=2 * PATIENCE)
+    def hold(self, value: object) -> None:
+        """For the server: records `value` for a request, and waits."""
+        self.arrivals.put(value)
+        self.passes.acquire(timeout=2 * TIMEOUT)
 
     def next(self) -> object:
-        """Waits for the next request, and returns its note."""
-        return self.arrivals.get(timeout=PATIENCE)
+        """Waits for the next request, and returns its recorded value."""
+        return self.arrivals.get(timeout=TIMEOUT)
 
     def let_pass(self, count: int = 1) -> None:
         self.passes.release(count)

@@ -61,7 +61,7 @@ class Shop(Mesh):
                 self.start(name, own)
         workloads = f'workloads: {{shop: {{nodes: ["*"], user: {os.geteuid()}}}}}'
         self.cluster.apply(f'{workloads}\naccess: [{{methods: ["*"], allow: ["workload:shop"]}}]')
-        wait_for(lambda: all(post_once(it, "/checkout")[0] == 200 for it in self.api.values()), "a checkout")
+        wait_for(lambda: all(post_once(port, "/checkout")[0] == 200 for port in self.api.values()), "a checkout")
 
     def serve(self, stack: ExitStack, host: str) -> int:
         """Starts the application, whose own calls go to the listeners of `host`. Returns its port."""

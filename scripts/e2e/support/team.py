@@ -27,7 +27,7 @@ class Team(Mesh):
         self.port = serve_files(cluster)
         upstream = {"upstream": f"http://127.0.0.1:{self.port}", "protocol": "http"}
         self.socket = f"unix:{cluster.directory}/w1.sock"
-        settings |= {"services": [upstream | {"name": it} for it in ("shop-api", "billing")]}
+        settings |= {"services": [upstream | {"name": name} for name in ("shop-api", "billing")]}
         settings |= {"audit_log": "w1.audit", "listen_socket": self.socket.removeprefix("unix:")}
         self.c1 = self.start("c1", {"audit_log": "c1.audit", "ssl_ca_key_file": cluster.key("ca")})
         self.w1 = self.start("w1", settings, binary)
@@ -68,8 +68,8 @@ class Team(Mesh):
             return response.status != 403 and "DENIED" not in str(json.load(response).get("error"))
 
 
-def audited(node: str, act: str) -> list[Any]:
+def audited(node: str, action: str) -> list[Any]:
     def lines() -> list[Any]:
-        return [json.loads(it) for it in Path(f"{node}.audit").read_text().splitlines() if f'/{act}"' in it]
+        return [json.loads(line) for line in Path(f"{node}.audit").read_text().splitlines() if f'/{action}"' in line]
 
-    return wait_for(lines, f"the audit line of {act}")
+    return wait_for(lines, f"the audit line of {action}")

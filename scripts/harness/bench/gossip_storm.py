@@ -27,7 +27,7 @@ REST = 90
 IDLE_WINDOW = 10
 # A cluster is calm once all see all alive, and it has sent at most twice its idle traffic for this long.
 CALM_WINDOW = 5
-PATIENCE = 90
+TIMEOUT = 90
 
 
 @dataclass
@@ -51,7 +51,7 @@ def create_hosts() -> None:
         namespaces.add_host(name, address)
 
 
-def place(member: int) -> tuple[list[str], str]:
+def location(member: int) -> tuple[list[str], str]:
     """The prefix of a member's command, and its IP address."""
     name, address = list(HOSTS.items())[member % len(HOSTS)]
     return ["nsenter", f"--net=/run/netns/{name}"], address
@@ -62,23 +62,23 @@ def start_nodes(folder: str, stack: ExitStack) -> Members:
     cluster = stack.enter_context(Cluster(folder, names, {"rate_limit_enabled": False, "log_format": "json"}))
     logs = []
     for number, name in enumerate(names):
-        prefix, address = place(number)
+        prefix, address = location(number)
         port = FIRST_PORT + number
         settings = {"bind_address": address, "advertise_addresses": [f"{address}:{port}"]}
         logs.append(MemberLog(cluster.start(name, port=port, before=prefix, settings=settings)))
-        cluster.seed = f"{place(0)[1]}:{FIRST_PORT}"
+        cluster.seed = f"{location(0)[1]}:{FIRST_PORT}"
 
     def see_all_alive() -> bool:
         for log in logs:
             log.read()
-        return all(log.seen(names, "alive") for log in logs)
+        return all(log.entered_at(names, "alive") for log in logs)
 
     return Members([log.node.pid for log in logs], see_all_alive)
 
 
 def start_serf(create: Callable[[int, float], Serf], stack: ExitStack) -> Members:
-    serf = stack.enter_context(create(NODES, PATIENCE))
-    serf.start(place)
+    serf = stack.enter_context(create(NODES, TIMEOUT))
+    serf.start(location)
     pids = [child.pid for child in serf.children.values()]
     return Members(pids, lambda: [state for state, _ in list(serf.known.values())].count("alive") == NODES**2)
 
@@ -100,7 +100,7 @@ def partition(members: Members) -> dict[str, float]:
         namespaces.on(host, "nft delete table ip cut")
     samples = [sample(0), *(sample(1) for _ in range(CALM_WINDOW))]
     calm = math.inf
-    for _ in range(PATIENCE):
+    for _ in range(TIMEOUT):
         began, _, sent_before = samples[-1 - CALM_WINDOW]
         if samples[-1][2] - sent_before <= 2 * idle_bytes * CALM_WINDOW and members.see_all_alive():
             calm = began - samples[0][0]
@@ -120,7 +120,7 @@ def measure(start: Callable[[ExitStack], Members]) -> dict[str, object]:
         create_hosts()
         with ExitStack() as stack:
             members = start(stack)
-            wait_for(members.see_all_alive, "all members alive", 2 * PATIENCE, pause=0.25)
+            wait_for(members.see_all_alive, "all members alive", 2 * TIMEOUT, interval=0.25)
             return {"partition": partition(members)}
     except (Trouble, OSError) as trouble:
         return {"trouble": str(trouble)}

@@ -136,8 +136,8 @@ def p2p_plan(
     reached = [row for row in rows if host in row.clients and not row.is_bound_on(host)]
     services = [*services, *(row.service for row in served)]
     listeners = [*listeners, *(row.listener for row in reached)]
-    upstreams = [socket_of(it.get("upstream")) for it in services]
-    listening = [socket_of(it.get("listen")) for it in listeners]
+    upstreams = [socket_of(service.get("upstream")) for service in services]
+    listening = [socket_of(listener.get("listen")) for listener in listeners]
     for address in [*(row.address for row in reached), *(socket_of(row.service["upstream"]) for row in served)]:
         if listening.count(address) + (address in upstreams) > 1:
             raise ValueError(f"p2p_node_table: on {host}, a listener would share {address} with a server or a listener")
