@@ -18,7 +18,7 @@ fn main() -> ExitCode {
     // off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
-    p2p_heap::fix_thresholds();
+    p2p_heap::pin_thresholds();
     #[cfg(feature = "mimalloc")]
     p2p_heap::also_trim_with(|| mimalloc::collect(true));
     p2p_transport::tls::install_as_default();
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
 
 /// Handles `--check`: prints the warnings and errors of the configuration.
 fn check(file: &ConfigFile) -> ExitCode {
-    p2p_persist::owner::follow_directories();
+    p2p_persist::owner::enable_if_root();
     let path = file.path().display();
     let checked = match file.load() {
         Ok(config) => run_preflight(&config, file),
@@ -56,7 +56,7 @@ fn check(file: &ConfigFile) -> ExitCode {
 /// Prints the warnings of the preflight. The error has a line for each problem that the node would refuse.
 fn run_preflight(config: &Config, file: &ConfigFile) -> Result<(), String> {
     let path = file.path().display();
-    let result = preflight::check(config, None, preflight::Context::Node);
+    let result = preflight::check(config, None, preflight::CheckContext::Node);
     for warning in result.warnings {
         writeln!(std::io::stderr(), "note: {warning}").ok();
     }

@@ -5,14 +5,14 @@ use futures_util::future::OptionFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// SIGINT, SIGTERM and SIGHUP. Once this value exists, these signals no longer end the process.
-pub(crate) struct Stop {
+pub(crate) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     /// `None` under `nohup`.
     hangup: Option<Signal>,
 }
 
-impl Stop {
+impl StopSignals {
     pub(crate) fn listen() -> Result<Self, Failure> {
         let listen =
             |kind| signal(kind).map_err(|error| Failure::other(format!("cannot handle signals: {error}")));
@@ -24,7 +24,7 @@ impl Stop {
     }
 
     /// Waits for one of the signals.
-    pub(crate) async fn asked(&mut self) {
+    pub(crate) async fn received(&mut self) {
         let hangup = OptionFuture::from(self.hangup.as_mut().map(Signal::recv));
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -4,7 +4,7 @@ use super::{
     Caller, Connection,
     policy::{Access, access_of},
 };
-use crate::audit::Entry;
+use crate::audit::AuditEntry;
 use p2p_types::Principal;
 use std::net::IpAddr;
 
@@ -24,14 +24,23 @@ pub fn is_audited(path: &str) -> bool {
 }
 
 /// The audit log entry for a call of `path` over `connection` from `origin`. `caller` is `None` if authentication failed.
-pub fn audit_entry(path: &str, connection: &Connection, origin: IpAddr, caller: Option<&Caller>) -> Entry {
-    let mut entry =
-        Entry { act: path.to_owned(), evidence: "none", address: origin.to_string(), ..Entry::default() };
+pub fn audit_entry(
+    path: &str,
+    connection: &Connection,
+    origin: IpAddr,
+    caller: Option<&Caller>,
+) -> AuditEntry {
+    let mut entry = AuditEntry {
+        action: path.to_owned(),
+        evidence: "none",
+        address: origin.to_string(),
+        ..AuditEntry::default()
+    };
     let Some(caller) = caller else {
-        entry.by = "not authenticated".to_owned();
+        entry.caller = "not authenticated".to_owned();
         return entry;
     };
-    entry.by = if caller.token().is_some() { caller.name() } else { caller.principal.to_string() };
+    entry.caller = if caller.token().is_some() { caller.name() } else { caller.principal.to_string() };
     entry.uid = connection.user().map(|user| user.uid);
     entry.forwarded_by = caller.forwarded_by.as_ref().map(ToString::to_string);
     entry.token_id = caller.token().map(|token| token.holder.jti.to_string());

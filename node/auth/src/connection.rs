@@ -247,7 +247,7 @@ impl Connection {
     }
 
     /// Sets the name of the client's Unix user, which was unknown when the connection was opened.
-    pub fn name_user(&self, name: String) {
+    pub fn set_user_name(&self, name: String) {
         if let Some(user) = self.unix_user() {
             user.name.get_or_init(|| name);
         }
@@ -355,11 +355,11 @@ impl Connection {
     }
 
     /// Sets the handle by which a revocation of its certificate or tokens closes the connection.
-    pub fn closed_by(self, live: LiveConnection) -> Self {
+    pub fn with_live_connection(self, live: LiveConnection) -> Self {
         Self { live: Some(live), ..self }
     }
 
-    /// Slows down the reading of the connection while its client exceeds a limit. `None` without [`Self::closed_by`].
+    /// Slows down the reading of the connection while its client exceeds a limit. `None` without [`Self::with_live_connection`].
     pub fn pace(&self) -> Option<&Arc<Pace>> {
         self.live.as_ref().map(LiveConnection::pace)
     }

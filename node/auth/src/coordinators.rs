@@ -22,7 +22,7 @@ pub fn not_coordinator(own: &SpiffeId, reason: impl Display, view: &View) -> Fau
 /// # Errors
 ///
 /// As [`not_coordinator`], with the coordinators that may.
-pub fn check_acts_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
+pub fn check_may_act_for_admins(own: &SpiffeId, view: &View) -> Result<(), Fault> {
     if own.role != Role::Coordinator {
         return Err(refuse_with_referrals(
             own,

@@ -3,7 +3,7 @@
 //! Refusing a call costs a node as much as serving a small one. So the node reads no more from such a client than it is willing
 //! to refuse. The other calls wait on the client's host, as with any receiver that reads slowly.
 
-use p2p_transport::tap::Reading;
+use p2p_transport::tap::ReadHook;
 use prometheus_client::metrics::counter::Counter;
 use std::{
     io,
@@ -42,7 +42,7 @@ impl Default for Pace {
 
 impl Pace {
     /// Pauses the reading of the connection for `delay`.
-    pub fn rest(&self, delay: Duration) {
+    pub fn pause_reading(&self, delay: Duration) {
         let until = (self.created_at.elapsed() + delay).as_nanos();
         self.paused_until_nanos.fetch_max(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -81,7 +81,7 @@ impl Paced {
     }
 }
 
-impl Reading for Paced {
+impl ReadHook for Paced {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,
@@ -137,7 +137,7 @@ mod tests {
         };
         client.write_all(&[7; 2 * CHUNK_BYTES]).await.expect("written");
         assert_eq!(read().await, (2 * CHUNK_BYTES, Duration::ZERO));
-        pace.rest(REST);
+        pace.pause_reading(REST);
         client.write_all(&[7; 102 * CHUNK_BYTES]).await.expect("written");
         // Calls that are not refused again are read without further pauses: the client gets its share.
         for _ in 0..100 {

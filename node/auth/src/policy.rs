@@ -20,7 +20,7 @@ pub use super::classes::{Access, access_of};
 use super::{Caller, LocalUser, refusal, rights};
 use p2p_config::{
     AccessRules, Allow,
-    access::{AccessRule, LOCAL_ACTS},
+    access::{AccessRule, LOCAL_METHODS},
 };
 use p2p_transport::error::Fault;
 use p2p_types::{NodeId, Principal, method::is_reserved};
@@ -29,7 +29,7 @@ const REGISTER_SERVICE: &str = "p2p.v1.RegistryService/RegisterService";
 const REGISTER_UPSTREAM: &str = "p2p.v1.RegistryService/RegisterUpstream";
 const GENERIC_CALL: &str = "p2p.v1.RpcService/Call";
 
-/// The methods that the operator of a node may call there, besides [`LOCAL_ACTS`]. No `access` rule can list users for these.
+/// The methods that the operator of a node may call there, besides [`LOCAL_METHODS`]. No `access` rule can list users for these.
 pub(super) const OPERATOR_METHODS: [&str; 4] = [
     REGISTER_UPSTREAM,
     "p2p.v1.InsightService/CountUnserved",
@@ -177,7 +177,7 @@ impl<'a> BuiltInCall<'a> {
     /// The operator of a node may do what affects only that node.
     fn operates_this_node(&self) -> bool {
         let Some(user) = self.user else { return false };
-        user.operator && (LOCAL_ACTS.contains(&self.path) || OPERATOR_METHODS.contains(&self.path))
+        user.operator && (LOCAL_METHODS.contains(&self.path) || OPERATOR_METHODS.contains(&self.path))
     }
 
     /// A workload may open channels (the class `Proven`) and make generic calls, because each call that they carry is checked.

@@ -33,7 +33,7 @@ pub(super) const LEASE: &str = "p2p.v1.RegistryService/Lease";
 
 /// What a method of `--deploy` acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Concern {
+pub enum DeployTarget {
     /// The service that its request names, which [`check_deploy`] must compare with the token's.
     OneService,
     /// No service: the method only reads, and every deployer gets the same response.
@@ -41,16 +41,16 @@ pub enum Concern {
 }
 
 /// The methods of `--deploy`.
-pub const DEPLOY: &[(&str, Concern)] = &[
-    ("p2p.v1.ClusterService/GetStatus", Concern::NoService),
-    ("p2p.v1.ClusterService/ListNodes", Concern::NoService),
-    ("p2p.v1.InsightService/CountUnserved", Concern::OneService),
-    ("p2p.v1.RegistryService/CheckDrain", Concern::OneService),
-    (CONTROL_SERVICE, Concern::OneService),
-    ("p2p.v1.RegistryService/EndStreams", Concern::OneService),
-    (LEASE, Concern::OneService),
-    ("p2p.v1.RegistryService/ListServices", Concern::NoService),
-    (SET_SERVICE_STATE, Concern::OneService),
+pub const DEPLOY: &[(&str, DeployTarget)] = &[
+    ("p2p.v1.ClusterService/GetStatus", DeployTarget::NoService),
+    ("p2p.v1.ClusterService/ListNodes", DeployTarget::NoService),
+    ("p2p.v1.InsightService/CountUnserved", DeployTarget::OneService),
+    ("p2p.v1.RegistryService/CheckDrain", DeployTarget::OneService),
+    (CONTROL_SERVICE, DeployTarget::OneService),
+    ("p2p.v1.RegistryService/EndStreams", DeployTarget::OneService),
+    (LEASE, DeployTarget::OneService),
+    ("p2p.v1.RegistryService/ListServices", DeployTarget::NoService),
+    (SET_SERVICE_STATE, DeployTarget::OneService),
 ];
 
 const POLICY: &[&str] = &[

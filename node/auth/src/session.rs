@@ -129,7 +129,7 @@ impl Session {
             *peer = Credentials { certificate: certificate.clone(), chain };
         });
         // Checked again, because an eviction in between did not find this connection.
-        if trust.bans().banned_of(&certificate).is_some() {
+        if trust.bans().banned_node_of(&certificate).is_some() {
             self.live.close();
         }
         Ok(())
@@ -195,6 +195,8 @@ impl Connection {
 
 /// Waits until the second `not_after`, in which a certificate is still valid, is over.
 async fn wait_until_after(not_after: UnixTime) {
-    schedule::reached(UnixTime::since_unix_epoch(Duration::from_secs(not_after.as_secs().saturating_add(1))))
-        .await;
+    schedule::sleep_until(UnixTime::since_unix_epoch(Duration::from_secs(
+        not_after.as_secs().saturating_add(1),
+    )))
+    .await;
 }

@@ -228,7 +228,7 @@ impl Attempts {
         }
         // 4. An ejected endpoint that is due for a trial.
         (0..self.tiers.count())
-            .find(|index| !occupied.contains(index) && candidate_at(*index).gate == CircuitStatus::HalfOpen)
+            .find(|index| !occupied.contains(index) && candidate_at(*index).status == CircuitStatus::HalfOpen)
     }
 
     /// Whether another attempt may follow an attempt that has ended or stalled for `reason`. After an attempt that may have been
@@ -250,8 +250,8 @@ impl Attempts {
 /// Makes half-open endpoints look ejected: a call that has failed once is not spent on a trial.
 fn without_trials(candidate_at: impl Fn(usize) -> Candidate) -> impl Fn(usize) -> Candidate {
     move |index| match candidate_at(index) {
-        Candidate { gate: CircuitStatus::HalfOpen, cost } => {
-            Candidate { gate: CircuitStatus::Open { left: Duration::ZERO }, cost }
+        Candidate { status: CircuitStatus::HalfOpen, cost } => {
+            Candidate { status: CircuitStatus::Open { left: Duration::ZERO }, cost }
         }
         candidate => candidate,
     }
@@ -263,7 +263,7 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     fn free(_: usize) -> Candidate {
-        Candidate { cost: 1.0, gate: CircuitStatus::Closed }
+        Candidate { cost: 1.0, status: CircuitStatus::Closed }
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl<C> WaitQueue<C> {
     }
 
     /// Records what `provider` has reported `now`.
-    pub fn note(&mut self, provider: &NodeId, report: QueueDepth, now: MonotonicTime) {
+    pub fn record_report(&mut self, provider: &NodeId, report: QueueDepth, now: MonotonicTime) {
         self.reports.insert(provider.clone(), Report { depth: report, received_at: now });
     }
 
@@ -125,7 +125,7 @@ impl<C> WaitQueue<C> {
             }
         }
         let chosen = *best.choose(rng)?;
-        self.note(chosen, QueueDepth::Tickets(fewest.max(1)), now);
+        self.record_report(chosen, QueueDepth::Tickets(fewest.max(1)), now);
         Some(chosen)
     }
 
@@ -173,9 +173,9 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         for report in [QueueDepth::Busy, QueueDepth::Unavailable] {
             let mut queue = WaitQueue::<()>::new(at(0));
-            queue.note(&providers[0], report, at(0));
+            queue.record_report(&providers[0], report, at(0));
             assert_eq!(queue.choose(providers[..1].iter(), at(0), &mut rng), None);
-            queue.note(&providers[1], QueueDepth::Tickets(0), at(500));
+            queue.record_report(&providers[1], QueueDepth::Tickets(0), at(500));
             assert_eq!(queue.choose(providers.iter(), at(999), &mut rng), Some(&providers[1]));
             assert_eq!(queue.choose(providers.iter(), at(1000), &mut rng), Some(&providers[0]));
         }
@@ -186,8 +186,8 @@ mod tests {
         let [busy, away, other] = nodes();
         let since = WaitQueue::new(at(0)).join(position(0), (), None);
         let mut queue = WaitQueue::new(at(59_000));
-        queue.note(&busy, QueueDepth::Tickets(0), at(59_000));
-        queue.note(&away, QueueDepth::Unavailable, at(59_000));
+        queue.record_report(&busy, QueueDepth::Tickets(0), at(59_000));
+        queue.record_report(&away, QueueDepth::Unavailable, at(59_000));
         assert!(!queue.is_overloaded(&busy, at(60_000)));
         queue.join(position(0), (), Some(since));
         assert!(!queue.is_overloaded(&busy, at(59_999)));
@@ -229,7 +229,7 @@ mod tests {
             let mut rng = StdRng::seed_from_u64(seed);
             waiting = waiting.map(|tickets| tickets % 50);
             for (provider, tickets) in providers.iter().zip(waiting) {
-                queue.note(provider, QueueDepth::Tickets(tickets.into()), at(0));
+                queue.record_report(provider, QueueDepth::Tickets(tickets.into()), at(0));
             }
             for _ in 0..burst {
                 let chosen = queue.choose(providers.iter(), at(0), &mut rng);

@@ -29,10 +29,10 @@ impl fmt::Display for Ejection {
 
 /// What the end of a call has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// The endpoint is ejected; `again` if it has failed a trial.
+pub enum CircuitChange {
+    /// The endpoint is ejected; `is_repeated` if it has failed a trial.
     #[expect(missing_docs, reason = "described above")]
-    Ejected { why: Ejection, pause: Duration, again: bool },
+    Ejected { reason: Ejection, duration: Duration, is_repeated: bool },
     /// The endpoint has passed a trial.
     Restored,
 }
@@ -75,24 +75,24 @@ impl Breaker {
         guard: &EndpointGuard,
         outcome: CallOutcome,
         stats: &mut MethodStats,
-    ) -> Option<Change> {
+    ) -> Option<CircuitChange> {
         let Judgement { verdict, ejection } = self.judge(now, guard, outcome, stats);
         let has_opened = match (ejection, self.ejection) {
             // `judge_server_error` has decided to eject, so the circuit's own thresholds do not apply.
             (Some(Ejection::Errors(_)), None) => self.circuit.eject(now),
-            _ => self.circuit.ended(now, guard.trial, verdict),
+            _ => self.circuit.ended(now, guard.is_trial, verdict),
         };
         let state = self.circuit.state(now);
         if has_opened
             && let CircuitState::Open { left } = state
             && let Some(ejection) = ejection
         {
-            let again = self.ejection.replace(ejection).is_some();
-            return Some(Change::Ejected { why: ejection, pause: left, again });
+            let is_repeated = self.ejection.replace(ejection).is_some();
+            return Some(CircuitChange::Ejected { reason: ejection, duration: left, is_repeated });
         }
         if state == CircuitState::Closed && self.ejection.is_some() {
             self.ejection = None;
-            return Some(Change::Restored);
+            return Some(CircuitChange::Restored);
         }
         None
     }

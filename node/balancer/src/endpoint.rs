@@ -1,7 +1,7 @@
 //! All that a node knows of one endpoint.
 
 use super::{
-    CallKind, Candidate, Change, CircuitState, CircuitStatus, Condition, Cost, Ejection, MethodState,
+    CallKind, Candidate, CircuitChange, CircuitState, CircuitStatus, Condition, Cost, Ejection, MethodState,
     breaker::Breaker, history::History, load::LoadModel, lock, method::MethodStats,
 };
 use p2p_types::{MonotonicTime, outcome::CallOutcome};
@@ -30,7 +30,7 @@ const LATENCY_LIFETIME: Duration = Duration::from_secs(60);
 pub struct EndpointGuard {
     pub(super) started_at: MonotonicTime,
     /// Whether the call tests an ejected endpoint.
-    pub trial: bool,
+    pub is_trial: bool,
     /// The calls ahead of it at its instance.
     pub(super) ahead: u32,
     /// The routing key that tied the call to this endpoint; `None` if the call was balanced.
@@ -55,7 +55,7 @@ pub struct EndpointReport {
     /// Whether it responds.
     pub condition: Condition,
     /// Whether it accepts calls, given its circuit and its condition.
-    pub gate: CircuitStatus,
+    pub status: CircuitStatus,
     /// The average of its recent successful calls.
     pub latency: Option<Duration>,
 }
@@ -76,7 +76,7 @@ pub(super) struct Assessment {
 
 impl Assessment {
     pub(super) fn to_candidate(&self) -> Candidate {
-        Candidate { cost: self.cost, gate: self.status }
+        Candidate { cost: self.cost, status: self.status }
     }
 }
 
@@ -230,14 +230,14 @@ impl EndpointState {
     }
 
     /// Records that a connection to it works, which ends an ejection for being unreachable.
-    pub fn reached(&self) -> Option<Change> {
+    pub fn reached(&self) -> Option<CircuitChange> {
         let mut state = self.state();
         if state.breaker.ejection != Some(Ejection::Unreachable) {
             return None;
         }
         state.breaker = Breaker::default();
         state.methods.values_mut().for_each(History::forget_errors);
-        Some(Change::Restored)
+        Some(CircuitChange::Restored)
     }
 
     /// Its availability, and the cost of a call of `method`.
@@ -301,7 +301,7 @@ impl EndpointState {
         state.methods.entry(method.id).or_default().begin(now);
         EndpointGuard {
             started_at: now,
-            trial: state.breaker.circuit.begin(now),
+            is_trial: state.breaker.circuit.begin(now),
             ahead,
             key,
             is_busy,
@@ -336,7 +336,7 @@ impl EndpointState {
         guard: &mut EndpointGuard,
         outcome: CallOutcome,
         took: Option<Duration>,
-    ) -> Option<Change> {
+    ) -> Option<CircuitChange> {
         let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
         state.stop_waiting(now, method, guard);
@@ -374,7 +374,7 @@ impl EndpointState {
             circuit: state.breaker.circuit.state(now),
             ejection: state.breaker.ejection,
             condition: state.condition,
-            gate: state.status(now),
+            status: state.status(now),
             latency: state.latency(now),
         }
     }

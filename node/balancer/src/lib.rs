@@ -35,7 +35,7 @@ mod silence;
 mod tests;
 
 pub use attempts::{Attempts, Progress, RetryReason};
-pub use breaker::{Change, Ejection};
+pub use breaker::{CircuitChange, Ejection};
 pub use circuit::CircuitState;
 pub(crate) use circuit::{Circuit, Verdict};
 pub use endpoint::{EndpointGuard, EndpointReport, EndpointState};
@@ -64,7 +64,7 @@ pub struct Candidate {
     /// The expected time of a call to it, in multiples of the method's usual time.
     pub cost: f64,
     /// The state of its circuit.
-    pub gate: CircuitStatus,
+    pub status: CircuitStatus,
 }
 
 /// Whether a provider accepts a call now.
@@ -113,7 +113,7 @@ impl Tiers {
         }
         // A random turn stands in for round robin: an endpoint that is due for a trial gets only its even share of the calls.
         let turn = rng.random_range(0..self.count());
-        if !excluded.contains(&turn) && candidate_at(turn).gate == CircuitStatus::HalfOpen {
+        if !excluded.contains(&turn) && candidate_at(turn).status == CircuitStatus::HalfOpen {
             return Some(turn);
         }
         if let Some(healthy) = self.choose_healthy(excluded, &mut candidate_at, rng) {
@@ -164,7 +164,7 @@ impl Tiers {
                 return None;
             }
             let candidate = candidate_at(index);
-            if candidate.gate == CircuitStatus::Closed { Some(candidate.cost) } else { None }
+            if candidate.status == CircuitStatus::Closed { Some(candidate.cost) } else { None }
         };
         let equal_weight = |_| 1.0;
         if let Some(sampled) = self.cheapest(CHOICES, &mut cost_if_healthy, equal_weight, rng) {
@@ -291,7 +291,7 @@ struct LastResort {
 
 impl LastResort {
     fn new(index: usize, candidate: Candidate) -> Self {
-        let ejected_for = match candidate.gate {
+        let ejected_for = match candidate.status {
             CircuitStatus::Open { left } => Some(left),
             CircuitStatus::Closed | CircuitStatus::HalfOpen => None,
         };

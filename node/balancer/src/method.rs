@@ -112,7 +112,7 @@ impl MethodState {
     }
 
     /// Records that a server of this TCP service has sent bytes.
-    pub fn note_bytes(&self) {
+    pub fn record_bytes(&self) {
         self.sends_bytes.store(true, Relaxed);
     }
 

@@ -42,8 +42,8 @@ pub struct Subchannel<'a> {
 pub struct Picker<'a> {
     /// Its method.
     pub method: &'a MethodState,
-    /// Whether it is unary, a stream, or unknown for lack of a schema. Despite its name, this is not a workload of the policy.
-    pub workload: CallKind,
+    /// Whether it is unary, a stream, or unknown for lack of a schema.
+    pub kind: CallKind,
     /// The time until its deadline.
     pub timeout: Option<Duration>,
     /// How many endpoints there are at this node, in its zone and elsewhere.
@@ -162,7 +162,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     /// is a probe.
     fn next_pick(&self) -> Option<RoundRobinPick> {
         let mut skipped_ejected = None;
-        let mut may_skip_failing = self.call.workload == CallKind::Stream && !self.may_probe;
+        let mut may_skip_failing = self.call.kind == CallKind::Stream && !self.may_probe;
         for _ in 0..CHOICES {
             let index = self.advance_rotation();
             let state = self.assess(index);
@@ -188,7 +188,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     /// Whether no candidate may take the call. A trial exists to test the pick. For streams, a candidate's history proves
     /// nothing, because a stream that ends early looks like a complete stream.
     fn must_stay_with(&self, pick: &RoundRobinPick) -> bool {
-        self.call.workload == CallKind::Stream || pick.state.status == CircuitStatus::HalfOpen
+        self.call.kind == CallKind::Stream || pick.state.status == CircuitStatus::HalfOpen
     }
 
     /// Makes this call a probe of the endpoint, if the call may be one. Returns whether it is.
@@ -206,9 +206,9 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     /// The cost of the pick, plus [`PENALTY`] while one of its calls is overdue.
     fn cost_to_beat(&self, pick: &RoundRobinPick) -> CostToBeat {
         // Only unary calls are timed: others may rightly stay open.
-        let is_timed = self.call.workload == CallKind::Unary;
+        let is_timed = self.call.kind == CallKind::Unary;
         let waited = if is_timed { pick.state.history.waited(self.now) } else { Duration::ZERO };
-        let overdue_after = self.stats.overdue(self.call.workload);
+        let overdue_after = self.stats.overdue(self.call.kind);
         if waited > overdue_after {
             // Candidates may then have overdue calls, too, as long as those have waited less than the pick's.
             CostToBeat { cost: pick.state.cost + PENALTY, wait_max: waited }

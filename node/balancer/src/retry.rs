@@ -38,7 +38,7 @@ impl RetryBudget {
     }
 
     /// Counts the first attempt of a call.
-    pub fn called(&mut self, now: MonotonicTime) {
+    pub fn record_call(&mut self, now: MonotonicTime) {
         self.bucket(now).calls += 1;
     }
 
@@ -87,7 +87,7 @@ mod tests {
     fn of_many_calls_a_fifth_may_be_made_again() {
         let mut budget = RetryBudget::default();
         for millisecond in 0..10_000 {
-            budget.called(at(millisecond));
+            budget.record_call(at(millisecond));
         }
         assert_eq!(taken(&mut budget, at(9_999)), 2_000);
         // One second later, the first thousand calls have left the window, and so on.
@@ -105,7 +105,7 @@ mod tests {
             for (delay, called, requested) in steps {
                 now += delay;
                 for _ in 0..called {
-                    budget.called(at(now));
+                    budget.record_call(at(now));
                     calls.push(now / 1000);
                 }
                 for _ in 0..requested {

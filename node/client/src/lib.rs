@@ -53,6 +53,6 @@ pub use files::CredentialFiles;
 // For p2pctl and the tests.
 #[doc(hidden)]
 pub use connection::{Connection, Events, Tap};
-pub use error::{CallError, Distrust, ErrorKind, connect_error, files_error};
+pub use error::{CallError, CertificateRejection, ErrorKind, connect_error, files_error};
 pub use raw::{RawError, RawResponses};
 pub use refusal::refusal;

@@ -56,7 +56,7 @@ impl Decoder for Raw {
 pub enum RawError {
     /// The method itself returned an error.
     #[error("{node} answered: {}", status.message())]
-    Answered {
+    FromMethod {
         /// The node that provides the method.
         node: String,
         /// The error.
@@ -90,7 +90,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// [`RawError::Answered`] for an error of the method itself, [`RawError::Call`] if it was not reached.
+    /// [`RawError::FromMethod`] for an error of the method itself, [`RawError::Call`] if it was not reached.
     pub async fn call_raw<S>(
         &self,
         method: &str,
@@ -135,7 +135,7 @@ async fn raw_error(connection: &Connection, node: Option<String>, status: Status
     // Only a status that was made in this process has a source.
     let is_local = std::error::Error::source(&status).is_some();
     match node.or_else(|| served_by(status.metadata())) {
-        Some(node) if !is_local && !is_provider_lost() => RawError::Answered { node, status },
+        Some(node) if !is_local && !is_provider_lost() => RawError::FromMethod { node, status },
         Some(_) | None => RawError::Call(connection.failure(status).await),
     }
 }

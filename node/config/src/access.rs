@@ -54,7 +54,7 @@ const MEMBERSHIP_METHODS: [&str; 4] = [
     "p2p.v1.EnrollmentService/Enroll",
 ];
 /// Methods that affect only this node, which rules may open to users of this host.
-pub const LOCAL_ACTS: [&str; 6] = [
+pub const LOCAL_METHODS: [&str; 6] = [
     "p2p.v1.RegistryService/DeregisterService",
     "p2p.v1.RegistryService/RegisterService",
     "p2p.v1.RegistryService/SetServiceState",
@@ -76,7 +76,7 @@ pub struct AccessRule {
 
 impl AccessRule {
     /// Whether the rule admits anonymous callers.
-    pub fn widens(&self) -> bool {
+    pub fn admits_anonymous(&self) -> bool {
         self.allow.contains(&Allow::Anonymous)
     }
 
@@ -89,7 +89,7 @@ impl AccessRule {
             if self.may_open(glob) {
                 continue;
             }
-            if is_covered_by(&LOCAL_ACTS, glob) {
+            if is_covered_by(&LOCAL_METHODS, glob) {
                 return Some(format!("only admins and uid:N can be listed for {glob}"));
             }
             return Some(format!(
@@ -109,7 +109,7 @@ impl AccessRule {
             !self.allow.contains(&Allow::Anonymous)
         } else if is_covered_by(&TOKEN_ISSUING_METHODS, glob) {
             non_admins.all(|caller| matches!(caller, Allow::Token | Allow::Subject(_)))
-        } else if is_covered_by(&LOCAL_ACTS, glob) {
+        } else if is_covered_by(&LOCAL_METHODS, glob) {
             non_admins.all(|caller| matches!(caller, Allow::User(_)))
         } else {
             non_admins.next().is_none()
@@ -121,7 +121,7 @@ impl AccessRule {
 pub fn may_list_users(path: &str) -> bool {
     parse_globs(&PUBLIC_METHODS)
         .chain(parse_globs(&AUTHENTICATED_METHODS))
-        .chain(parse_globs(&LOCAL_ACTS))
+        .chain(parse_globs(&LOCAL_METHODS))
         .any(|glob| glob.matches(path))
 }
 
@@ -231,7 +231,7 @@ mod tests {
     fn rules_open_facts_and_narrow_services() {
         let config = read("{methods: [p2p.v1.ClusterService/ListNodes], allow: [anonymous]}").expect("fine");
         let rule = config.access.find("p2p.v1.ClusterService/ListNodes").expect("a rule");
-        assert!(rule.widens());
+        assert!(rule.admits_anonymous());
         for fine in [
             "{methods: [p2p.v1.ClusterService/Events, p2p.v1.ClusterService/Why], allow: [anonymous]}",
             "{methods: [shop.*, '*'], allow: ['spiffe://shop/worker/*', ci-bot, token, node]}",

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 impl Config {
     /// The warnings that `policy` would get for the callers in `rate_limit_overrides` and `access`.
-    pub fn warnings_of_callers(&self, policy: &Policy) -> Vec<String> {
+    pub fn caller_warnings(&self, policy: &Policy) -> Vec<String> {
         let limited = self.rate_limit_overrides.0.iter().flat_map(|rule| &rule.clients);
         let allowed = self.access.iter().flat_map(|rule| &rule.allow);
         let mut warnings = BTreeSet::new();
@@ -41,7 +41,7 @@ mod tests {
 rate_limit_overrides: [{clients: [shop, ci, 'workload:shop', 'workload:shpo'], requests: 1, burst: 1}]
 access: [{methods: ['db/*'], allow: [admins]}]";
         assert_eq!(
-            Config::from_yaml(text, "node.yaml").unwrap().warnings_of_callers(&policy),
+            Config::from_yaml(text, "node.yaml").unwrap().caller_warnings(&policy),
             [
                 "access: admins is the subject of a token; did you mean admin?",
                 "rate_limit_overrides: shop is the subject of a token; did you mean workload:shop?",

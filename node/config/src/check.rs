@@ -181,7 +181,8 @@ impl Validator<'_> {
         let Some(services) = &parsed.services else { return };
         for (index, entry) in services.entries().iter().enumerate() {
             let origin_of_listener_at = |address: &crate::UpstreamAddress| {
-                let listener = parsed.listeners.iter().flatten().position(|own| own.is(address))?;
+                let listener =
+                    parsed.listeners.iter().flatten().position(|own| own.is_reached_at(address))?;
                 Some(self.sources.item_origin("listeners", listener))
             };
             let reason = if let Some(origin) = origin_of_listener_at(&entry.upstream) {

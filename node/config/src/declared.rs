@@ -70,7 +70,7 @@ impl Setting for Vec<PortRange> {
 
 /// A listener that the policy declares for this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Declared {
+pub struct DeclaredListener {
     /// The listener's settings.
     pub listener: Listener,
     /// The reason why the listener is not open; `None` if nothing prevents it.
@@ -86,7 +86,7 @@ pub fn is_open_to_policy(config: &Config, address: SocketAddr) -> bool {
 /// Decides which of the `declared` listeners a node with `config` tries to open. `registered` has the addresses of its upstreams
 /// and of their health URLs. A declared listener is left out if one of the node's own listeners replaces it. If
 /// `policy_listener_ports` is empty, all are left out.
-pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddress]) -> Vec<Declared> {
+pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddress]) -> Vec<DeclaredListener> {
     let mut planned = Vec::new();
     if config.policy_listener_ports.is_empty() {
         return planned;
@@ -104,7 +104,7 @@ pub fn plan(config: &Config, declared: &[Listener], registered: &[UpstreamAddres
                 problem = Some(format!("a node opens at most {MAX_LISTENERS} listeners of the policy"));
             }
         }
-        planned.push(Declared { listener: listener.clone(), problem });
+        planned.push(DeclaredListener { listener: listener.clone(), problem });
     }
     planned
 }
@@ -136,7 +136,7 @@ fn rejection_reason(config: &Config, listener: &Listener, registered: &[Upstream
         configured.push(entry.upstream.clone());
         configured.extend(entry.health_url.as_ref().and_then(HealthUrl::address));
     }
-    if configured.iter().chain(registered).any(|address| listener.is(address)) {
+    if configured.iter().chain(registered).any(|address| listener.is_reached_at(address)) {
         return Some("it is the address of one of the node's upstreams, or of its health_url".to_owned());
     }
     None

@@ -81,7 +81,9 @@ pub use self::{
     listener::Listener,
     name::{FileName, Labels, LogFormat},
     resolve::resolve,
-    running::{HostProblems, NotReloaded, ReloadReport, ReloadRequest, ReloadResult, ReloadSource, Running},
+    running::{
+        HostProblems, NotReloaded, ReloadReport, ReloadRequest, ReloadResult, ReloadSource, RunningConfig,
+    },
     service::{HealthCheck, InstanceName, UpstreamAddress, UpstreamConfig, UpstreamUrl},
 };
 

@@ -50,7 +50,7 @@ impl Listener {
     }
 
     /// Whether a process that is dialled at `upstream` would be this listener, which makes a loop.
-    pub fn is(&self, upstream: &UpstreamAddress) -> bool {
+    pub fn is_reached_at(&self, upstream: &UpstreamAddress) -> bool {
         let UpstreamAddress::Tcp(url) = upstream else { return false };
         let own = self.listen.ip().to_canonical();
         // Whether any other address belongs to this host is checked at each dial.

@@ -2,7 +2,7 @@
 //!
 //! Signals and API requests take the same path: the loop that runs the node (`app/run.rs`) handles them all.
 
-use super::{Config, Listener, declared::Declared};
+use super::{Config, Listener, declared::DeclaredListener};
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -78,17 +78,17 @@ pub enum NotReloaded {
 
 /// The configuration of a running node.
 #[derive(Clone, Debug)]
-pub struct Running {
+pub struct RunningConfig {
     current: watch::Receiver<Config>,
     source: Option<ReloadSource>,
     unavailable: Option<watch::Receiver<Vec<String>>>,
-    declared: Option<watch::Receiver<Vec<Declared>>>,
+    declared: Option<watch::Receiver<Vec<DeclaredListener>>>,
     /// The version of the policy that `declared` stems from.
     declared_version: Option<watch::Receiver<u64>>,
     host_problems: Option<watch::Receiver<HostProblems>>,
 }
 
-impl Running {
+impl RunningConfig {
     /// The configuration in `current`, reloaded from `source` if there is one.
     pub fn new(current: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Running {
     /// Sets the source of [`Self::declared`], and of the `version` of the policy that the listeners stem from.
     pub fn with_declared(
         self,
-        declared: watch::Receiver<Vec<Declared>>,
+        declared: watch::Receiver<Vec<DeclaredListener>>,
         version: watch::Receiver<u64>,
     ) -> Self {
         Self { declared: Some(declared), declared_version: Some(version), ..self }
@@ -139,7 +139,7 @@ impl Running {
     }
 
     /// The listeners that the cluster's policy adds to the node's own, open or not.
-    pub fn declared(&self) -> Vec<Declared> {
+    pub fn declared(&self) -> Vec<DeclaredListener> {
         self.declared.as_ref().map(|declared| declared.borrow().clone()).unwrap_or_default()
     }
 
@@ -155,7 +155,7 @@ impl Running {
     }
 
     /// The current configuration: the configuration at the start, with the changes made by reloads.
-    pub fn in_force(&self) -> Config {
+    pub fn current(&self) -> Config {
         self.current.borrow().clone()
     }
 
@@ -185,9 +185,9 @@ impl Running {
 mod tests {
     use super::*;
 
-    fn running(source: Option<ReloadSource>) -> Running {
+    fn running(source: Option<ReloadSource>) -> RunningConfig {
         let config = Config::from_yaml("node_id: a", "test").expect("valid");
-        Running::new(watch::channel(config).1, source)
+        RunningConfig::new(watch::channel(config).1, source)
     }
 
     #[tokio::test]

@@ -50,7 +50,7 @@ macro_rules! settings {
             }
 
             /// Adopts the values in `other` of all keys that take effect at a reload.
-            pub fn take_over(&mut self, other: Self) {
+            pub fn apply_reloadable(&mut self, other: Self) {
                 let mut other = other;
                 let this = self;
                 $( $crate::table::settings!(@take $when this other $name); )+

@@ -7,7 +7,7 @@ use p2p_gossip::{
     record::{RecordView, Signer},
 };
 use p2p_proto::v1::{MemberState, NodeRecord, ServiceMethod, ServiceRecord, ServiceState, StreamingKind};
-use p2p_proxy::registry::{Part, Registry};
+use p2p_proxy::registry::{Registry, RequestRole};
 use p2p_telemetry::{Format, Metrics};
 use p2p_types::{Epoch, NodeId, Role, SpiffeId};
 use std::{
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &TelemetryArgs) -> anyhow::Result<()> {
     let without_members = metrics.encode(Format::Prometheus)?.len();
     registry.update(Arc::new((0..args.members).map(member).collect::<Result<_, _>>()?));
     for method in registry.table().methods.values() {
-        let started_call = method.metrics.begin(Part::Entry, Instant::now());
+        let started_call = method.metrics.begin(RequestRole::Entry, Instant::now());
         method.metrics.finish(
             &started_call,
             Code::Ok,

@@ -71,7 +71,7 @@ fn listed_relays<'a>(
 }
 
 /// Whether any relay may be in the middle of a restart.
-pub fn may_one_be_restarting(view: &View, unix_ms: u64) -> bool {
+pub fn may_any_be_restarting(view: &View, unix_ms: u64) -> bool {
     view.members.values().any(|member| has_feature(member, RELAY) && member.may_be_restarting(unix_ms))
 }
 
@@ -177,7 +177,7 @@ fn take_last_try_from_elsewhere(ranked: &mut [(Rank, &NodeId)]) {
 
 /// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. The time is zero if the
 /// relay does not release its tunnels, or if another relay can take over.
-pub fn tunnel_lasts(
+pub fn remaining_tunnel_time(
     view: &View,
     from: &NodeId,
     via: &NodeId,

@@ -30,7 +30,7 @@ pub fn also_trim_with(trim_second_allocator: fn()) {
 ///
 /// By default, glibc raises both thresholds to the largest block that it has seen. Such blocks then stay at the end of each
 /// thread's arena, which [`trim`] does not release.
-pub fn fix_thresholds() {
+pub fn pin_thresholds() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         use std::ffi::c_int;

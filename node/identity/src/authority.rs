@@ -246,7 +246,7 @@ impl OwnCa {
     }
 
     /// Whether two thirds of the CA's validity have passed.
-    pub fn is_old(&self, now: UnixTime) -> bool {
+    pub fn is_due_for_reissue(&self, now: UnixTime) -> bool {
         self.renewal_time() < now
     }
 
@@ -256,7 +256,7 @@ impl OwnCa {
     }
 
     /// Whether the CA is below another root than the issuing root of `bundle`.
-    pub fn is_below_another(&self, bundle: &Bundle, now: UnixTime) -> bool {
+    pub fn is_below_other_root(&self, bundle: &Bundle, now: UnixTime) -> bool {
         !leads_to(&self.proof, bundle.cluster_id(), &bundle.roots()[0], now)
     }
 }

@@ -68,11 +68,11 @@ impl Bans {
         {
             return None;
         }
-        self.banned_of(&PeerCertificate::parse_chain(chain).ok()?)
+        self.banned_node_of(&PeerCertificate::parse_chain(chain).ok()?)
     }
 
     /// The banned node that a certificate depends on: its holder if it was evicted or has lost its id, or an evicted voucher.
-    pub fn banned_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
+    pub fn banned_node_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
         let id = &certificate.spiffe;
         // A certificate is void if it predates the revocation of its admin, or the handover of its id.
         let valid_from = if id.role == Role::Admin { &self.admins } else { &self.held_since };

@@ -32,7 +32,7 @@ pub struct BootstrapPolicy {
 
 /// The outcome of [`ensure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Created {
+pub enum BootstrapOutcome {
     /// Certificate and key already existed.
     Nothing,
     /// A coordinator issued its own certificate.
@@ -64,7 +64,7 @@ pub(super) fn certificate_source(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
 ) -> Result<CertificateSource, IdentityError> {
-    if files.are_there()? {
+    if files.has_certificate_and_key()? {
         return Ok(CertificateSource::Existing);
     }
     let has_ca = policy.coordinator && files.ca_key.exists();
@@ -87,15 +87,15 @@ pub fn ensure(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
-) -> Result<Created, IdentityError> {
+) -> Result<BootstrapOutcome, IdentityError> {
     match certificate_source(files, policy)? {
         CertificateSource::Existing => {
             if let Err(error) = files.check_replaceable() {
                 p2p_types::warn!(%error, "one file has two purposes");
             }
-            Ok(Created::Nothing)
+            Ok(BootstrapOutcome::Nothing)
         }
-        CertificateSource::Join => Ok(Created::MustEnrol),
+        CertificateSource::Join => Ok(BootstrapOutcome::MustEnrol),
         CertificateSource::Issue => issue_for_coordinator(files, policy, now),
         CertificateSource::SelfSign => start_standalone(files, policy, now),
     }
@@ -105,10 +105,10 @@ fn issue_for_coordinator(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
-) -> Result<Created, IdentityError> {
+) -> Result<BootstrapOutcome, IdentityError> {
     let created = write_coordinator_files(files, policy, now)?;
     p2p_types::info!(?created, cert = %files.cert.display(), "coordinator issued its own certificate");
-    if created == (Created::Certificate { new_ca: true }) {
+    if created == (BootstrapOutcome::Certificate { new_ca: true }) {
         p2p_types::warn!(
             ca = %files.ca_cert.display(),
             "there was no CA, so this coordinator has created one and begins a new cluster; to use an existing CA, remove the new \
@@ -123,7 +123,7 @@ fn write_coordinator_files(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
-) -> Result<Created, GenerateError> {
+) -> Result<BootstrapOutcome, GenerateError> {
     files.check_replaceable()?;
     let validity = Validity::days(now, DAYS)?;
     let existing = load_ca(&files.ca_cert, &files.ca_key)?;
@@ -142,21 +142,21 @@ fn write_coordinator_files(
     new_files.push(NewFile::key(files.key.clone(), issued.key_pem, IfExists::Fail));
     new_files.push(NewFile::certificate(files.cert.clone(), issued.cert_pem, IfExists::Fail));
     write_all(new_files)?;
-    Ok(Created::Certificate { new_ca })
+    Ok(BootstrapOutcome::Certificate { new_ca })
 }
 
 fn start_standalone(
     files: &IdentityFiles,
     policy: &BootstrapPolicy,
     now: UnixTime,
-) -> Result<Created, IdentityError> {
+) -> Result<BootstrapOutcome, IdentityError> {
     write_self_signed(files, policy, now)?;
     p2p_types::warn!(
         cert = %files.cert.display(),
         "ssl_verify is off and there was no certificate: created a self-signed one that no other node trusts; this \
          node stands alone and joins no cluster"
     );
-    Ok(Created::SelfSigned)
+    Ok(BootstrapOutcome::SelfSigned)
 }
 
 fn write_self_signed(

@@ -71,12 +71,12 @@ pub enum CaError {
     )]
     PathLength(String),
     /// The CA issues for another cluster.
-    #[error("the CA belongs to cluster {ca}, not to cluster {asked}")]
+    #[error("the CA belongs to cluster {ca}, not to cluster {requested}")]
     OtherCluster {
         /// The cluster in the CA's certificate.
         ca: ClusterId,
         /// The requested cluster.
-        asked: ClusterId,
+        requested: ClusterId,
     },
     /// The CA's certificate has expired.
     #[error("the CA certificate expired on {}; create a new CA and issue all certificates again", instant::rfc3339(*.0))]
@@ -164,7 +164,7 @@ pub struct LeafRequest {
 }
 
 /// A certificate and the key generated for it.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate, followed by the CA's unless that is a root.
     pub cert_pem: String,
     /// Its private key, PKCS#8. Only write it to files with mode 0600.
@@ -174,14 +174,14 @@ pub struct Issued {
     der: CertificateDer<'static>,
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// The certificate as DER.
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 }
 
-impl fmt::Debug for Issued {
+impl fmt::Debug for IssuedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Issued").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
     }
@@ -340,7 +340,7 @@ impl Ca {
         }
         match &self.cluster {
             Some(ca) if ca != cluster => {
-                Err(CaError::OtherCluster { ca: ca.clone(), asked: cluster.clone() })
+                Err(CaError::OtherCluster { ca: ca.clone(), requested: cluster.clone() })
             }
             Some(_) | None => Ok(()),
         }
@@ -349,7 +349,7 @@ impl Ca {
     /// Generates an ECDSA P-256 key and issues a certificate for it. Refuses ids of other clusters, and returns
     /// [`CaError::Expired`] if the CA expires before the requested validity begins. Names that the CA's constraints forbid are
     /// left out, since nodes would refuse the whole certificate.
-    pub fn issue(&self, request: &LeafRequest) -> Result<Issued, CaError> {
+    pub fn issue(&self, request: &LeafRequest) -> Result<IssuedCertificate, CaError> {
         let key = crate::key::generate()?;
         let SignedLeaf { certificate, not_after } = self.sign(request, None, &key)?;
         let mut issued = with_key(certificate, &key, not_after);
@@ -466,14 +466,14 @@ fn admin_issue_time(request: &LeafRequest) -> Option<UnixTime> {
 
 /// Creates a standalone certificate. No CA vouches for it, so peers trust it only if they list it among their roots,
 /// and even then it cannot issue others.
-pub fn self_signed(request: &LeafRequest) -> Result<Issued, CaError> {
+pub fn self_signed(request: &LeafRequest) -> Result<IssuedCertificate, CaError> {
     let key = crate::key::generate()?;
     let certificate = leaf_params(request, request.validity)?.self_signed(&key)?;
     Ok(with_key(certificate.into(), &key, request.validity.not_after))
 }
 
-fn with_key(der: CertificateDer<'static>, key: &KeyPair, not_after: UnixTime) -> Issued {
-    Issued { cert_pem: pem::to_text(&der), key_pem: key.serialize_pem(), not_after, der }
+fn with_key(der: CertificateDer<'static>, key: &KeyPair, not_after: UnixTime) -> IssuedCertificate {
+    IssuedCertificate { cert_pem: pem::to_text(&der), key_pem: key.serialize_pem(), not_after, der }
 }
 
 fn leaf_params(request: &LeafRequest, validity: Validity) -> Result<CertificateParams, CaError> {

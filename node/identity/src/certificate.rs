@@ -102,7 +102,7 @@ impl PeerCertificate {
     /// Whether the certificate is valid at `now`.
     ///
     /// Resumed TLS sessions are not verified again, so code that retains a peer's certificate has to check this.
-    pub fn is_in_time(&self, now: UnixTime) -> bool {
+    pub fn is_valid_at(&self, now: UnixTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }
 
@@ -276,8 +276,8 @@ mod tests {
         assert_eq!(parsed.spiffe.to_string(), "spiffe://c/worker/w-1");
         assert!(parsed.may_provide(&"demo.v1.Greeter".parse().unwrap()));
         assert!(!parsed.may_provide(&"other.Service".parse().unwrap()));
-        assert!(!parsed.is_in_time(instant::from_seconds(0)));
-        assert!(parsed.is_in_time(parsed.not_after));
+        assert!(!parsed.is_valid_at(instant::from_seconds(0)));
+        assert!(parsed.is_valid_at(parsed.not_after));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::{
     enrolled,
     error::IdentityError,
     files::{load_ca, node_sans},
-    local::{Expected, IdentityFiles, NodeIdentity},
+    local::{ExpectedIdentity, IdentityFiles, NodeIdentity},
 };
 use p2p_config::Config;
 use rustls_pki_types::UnixTime;
@@ -40,14 +40,14 @@ impl IdentityFiles {
     }
 }
 
-impl Expected {
+impl ExpectedIdentity {
     /// What the certificate of the node must match according to `config`.
     pub fn of(config: &Config) -> Self {
         Self {
             node_id: config.node_id.clone(),
             cluster_id: config.cluster_id.clone(),
             coordinator: config.coordinator_mode,
-            may_stand_alone: !verifies_peers(config),
+            may_be_standalone: !verifies_peers(config),
         }
     }
 }
@@ -74,7 +74,7 @@ impl BootstrapPolicy {
 pub fn usable(config: &Config, files: &IdentityFiles, now: UnixTime) -> Result<Vec<String>, IdentityError> {
     let policy = BootstrapPolicy::of(config, config.join_token_file.is_some());
     let loaded = match certificate_source(files, &policy) {
-        Ok(CertificateSource::Existing) => NodeIdentity::load(files, &Expected::of(config), now),
+        Ok(CertificateSource::Existing) => NodeIdentity::load(files, &ExpectedIdentity::of(config), now),
         Ok(CertificateSource::Join | CertificateSource::SelfSign) => return Ok(Vec::new()),
         Ok(CertificateSource::Issue) => {
             if load_ca(&files.ca_cert, &files.ca_key)?.is_some() {

@@ -64,7 +64,7 @@ pub enum EnrolledError {
     },
     /// Generating the key failed.
     #[error("the key could not be generated: {0}")]
-    Make(#[from] rcgen::Error),
+    KeyGeneration(#[from] rcgen::Error),
     /// Writing failed; files newly created by the same step were removed.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -90,7 +90,7 @@ pub enum EnrolledError {
     },
     /// The certificate is no improvement on the current certificate, and expires no later.
     #[error("the new certificate expires on {}, no later than the present one; is the CA itself about to expire, or is a clock wrong?", instant::rfc3339(*.0))]
-    NoGain(UnixTime),
+    NoImprovement(UnixTime),
     /// The certificate does not chain to a trusted root.
     #[error("the certificate in the coordinator's answer cannot be trusted: {0}")]
     Untrusted(#[from] TrustError),

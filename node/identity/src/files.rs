@@ -3,7 +3,7 @@
 
 use super::{
     DEFAULT_CLUSTER_ID,
-    ca::{Ca, CaError, Issued, LeafRequest, San, Validity, self_signed},
+    ca::{Ca, CaError, IssuedCertificate, LeafRequest, San, Validity, self_signed},
     certificate::PeerCertificate,
     pem,
     write::{IfExists, NewFile, WriteError, write_all},
@@ -330,7 +330,7 @@ fn cert_and_key_paths(out: &Path, name: &str) -> [PathBuf; 2] {
 }
 
 /// Adds the key and the certificate of `name` to `files`. With `force`, they replace existing files.
-fn push_pair(files: &mut Vec<NewFile>, out: &Path, name: &str, issued: Issued, force: bool) {
+fn push_pair(files: &mut Vec<NewFile>, out: &Path, name: &str, issued: IssuedCertificate, force: bool) {
     let if_exists = if force { IfExists::Replace } else { IfExists::Fail };
     let [cert, key] = cert_and_key_paths(out, name);
     files.push(NewFile::key(key, issued.key_pem, if_exists));

@@ -25,10 +25,12 @@
 //! | [`joining`] | a join without its connection: checks, request, installation |
 //! | [`csr`] [`pinned`] [`enrolled`] | a new node's request, its TLS before it has a root, its files afterwards |
 //! | [`schedule`] [`renewed`] [`watch`] | when certificates are renewed; installing the new files; detecting changed files |
-//! | `kept` | certificates that were replaced before they were valid |
+//! | `retained` | certificates that were replaced before they were valid |
 //!
-//! Not here: admission of nodes (`enrol`), access tokens, revocations. They build on this module, which imports nothing
-//! of this crate but [`p2p_config`] and the state files of [`p2p_persist`].
+//! Not here: admission of nodes (`enrol`), access tokens, revocations. The crates `p2p-cluster` and `p2p-auth` build them
+//! on this crate. It takes its settings from [`p2p_config`], its state files from [`p2p_persist`], its messages from
+//! [`p2p_proto`], its crypto providers from [`p2p_transport`], ids and time from [`p2p_types`], and the size of a cache from
+//! [`p2p_gossip`].
 //!
 //! Data flows one way: files → [`NodeIdentity`] → [`rustls::ServerConfig`] / [`rustls::ClientConfig`] for connections and
 //! [`Trust`] for signed messages. [`IdentityStore`] swaps the whole [`NodeIdentity`] at once, so new handshakes use a
@@ -58,13 +60,13 @@ mod instant;
 mod issuer_name;
 pub mod join_token;
 pub mod joining;
-pub mod kept;
 pub mod key;
 pub mod local;
 pub mod pem;
 pub mod pinned;
 pub mod public;
 pub mod renewed;
+pub mod retained;
 pub mod rotation;
 mod san;
 pub mod schedule;
@@ -82,9 +84,9 @@ mod tests;
 
 pub use anchors::{Anchors, AnchorsFile};
 pub use bans::Bans;
-pub use bootstrap::{BootstrapPolicy, Created, ensure};
+pub use bootstrap::{BootstrapOutcome, BootstrapPolicy, ensure};
 pub use bundle::{Bundle, leads_to_for, needs_reissue};
-pub use ca::{Ca, CaError, Issued, LeafRequest, San, Validity, self_signed};
+pub use ca::{Ca, CaError, IssuedCertificate, LeafRequest, San, Validity, self_signed};
 pub use certificate::{PeerCertificate, ca_key_of, coordinator_of};
 pub use csr::{InvalidCsr, proven_key};
 pub use enrolled::{Enrolled, EnrolledError};
@@ -95,7 +97,7 @@ pub(crate) use inspect::VerifyError;
 pub use inspect::{CertificateInfo, inspect, verify};
 pub use join_token::{InvalidJoinToken, JoinToken, RootPin, TokenId, TokenSecret};
 pub use joining::{Joining, UnfitToken};
-pub use local::{Expected, IdentityFiles, NodeIdentity};
+pub use local::{ExpectedIdentity, IdentityFiles, NodeIdentity};
 pub use pem::FileError;
 pub use pinned::{NotTheCoordinator, PinnedCoordinator};
 pub use renewed::{RenewalKey, recovery_message};

@@ -45,7 +45,7 @@ impl IdentityFiles {
     /// # Errors
     ///
     /// [`IdentityError::Half`] if only one of them exists, [`IdentityError::File`] if that cannot be determined.
-    pub fn are_there(&self) -> Result<bool, IdentityError> {
+    pub fn has_certificate_and_key(&self) -> Result<bool, IdentityError> {
         let exists = |which, path: &PathBuf| {
             let failed = |source| FileError::Read { path: path.clone(), source };
             path.try_exists().map_err(|error| IdentityError::File { which, source: failed(error) })
@@ -84,7 +84,7 @@ impl IdentityFiles {
 
 /// What the node's certificate must match according to the configuration.
 #[derive(Clone, Debug)]
-pub struct Expected {
+pub struct ExpectedIdentity {
     /// `node_id`.
     pub node_id: NodeId,
     /// `cluster_id`, if set.
@@ -92,7 +92,7 @@ pub struct Expected {
     /// `coordinator_mode`.
     pub coordinator: bool,
     /// `ssl_verify: false`: a self-signed certificate that nobody trusts is accepted, and the node runs standalone.
-    pub may_stand_alone: bool,
+    pub may_be_standalone: bool,
 }
 
 /// Certificate, key and trust of this node, and the TLS configurations made from them. Immutable: a renewal creates a new
@@ -105,14 +105,18 @@ pub struct NodeIdentity {
     server: tls::ServerConfigs,
     peer_client: Arc<ClientConfig>,
     warnings: Vec<Warning>,
-    stands_alone: bool,
+    is_standalone: bool,
     ca_not_after: Option<UnixTime>,
 }
 
 impl NodeIdentity {
     /// Reads the files and checks everything: the PEM is valid; key and certificate belong together; node, cluster and
     /// role match the configuration; and the certificate was issued below `ca_cert` and is valid at `now`.
-    pub fn load(files: &IdentityFiles, expected: &Expected, now: UnixTime) -> Result<Self, IdentityError> {
+    pub fn load(
+        files: &IdentityFiles,
+        expected: &ExpectedIdentity,
+        now: UnixTime,
+    ) -> Result<Self, IdentityError> {
         Self::load_with(files, expected, Bans::default(), now)
     }
 
@@ -120,7 +124,7 @@ impl NodeIdentity {
     /// them: its peers decide on that.
     pub(crate) fn load_with(
         files: &IdentityFiles,
-        expected: &Expected,
+        expected: &ExpectedIdentity,
         bans: Bans,
         now: UnixTime,
     ) -> Result<Self, IdentityError> {
@@ -134,12 +138,12 @@ impl NodeIdentity {
             return Err(IdentityError::KeyMismatch { cert: files.cert.clone(), key: files.key.clone() });
         }
         check_spiffe_id(&certificate.spiffe, expected, &files.cert)?;
-        let LoadedTrust { trust, stands_alone } =
+        let LoadedTrust { trust, is_standalone } =
             load_trust(files, expected, &chain, &certificate.spiffe, now)?;
         let trust = Arc::new(trust.with_bans(bans));
 
         let mut warnings: Vec<Warning> = key_mode_warning(&files.key).into_iter().collect();
-        if stands_alone {
+        if is_standalone {
             warnings.push(Warning::StandsAlone(expected.node_id.clone()));
         }
         let tls_error = |source| IdentityError::Tls { path: files.cert.clone(), source };
@@ -154,7 +158,17 @@ impl NodeIdentity {
             tls::server_configs(chain.clone(), root_to_send, &key, Arc::clone(&trust)).map_err(tls_error)?;
         let peer_client =
             tls::peer_client_config(chain.clone(), &key, Arc::clone(&trust)).map_err(tls_error)?;
-        Ok(Self { certificate, chain, key, trust, server, peer_client, warnings, stands_alone, ca_not_after })
+        Ok(Self {
+            certificate,
+            chain,
+            key,
+            trust,
+            server,
+            peer_client,
+            warnings,
+            is_standalone,
+            ca_not_after,
+        })
     }
 
     /// Our SPIFFE id.
@@ -233,8 +247,8 @@ impl NodeIdentity {
 
     /// Whether our certificate is self-signed and not listed as trusted. Such a node cannot join a cluster or forward
     /// calls, and no peer accepts it as a node.
-    pub fn stands_alone(&self) -> bool {
-        self.stands_alone
+    pub fn is_standalone(&self) -> bool {
+        self.is_standalone
     }
 
     /// Takes over the session cache of `previous`. Otherwise each connection that outlasts a renewal would keep an old
@@ -277,7 +291,7 @@ fn read<T>(
 }
 
 /// Checks that the SPIFFE id in our certificate has the configured cluster, node id and role.
-fn check_spiffe_id(found: &SpiffeId, expected: &Expected, path: &Path) -> Result<(), IdentityError> {
+fn check_spiffe_id(found: &SpiffeId, expected: &ExpectedIdentity, path: &Path) -> Result<(), IdentityError> {
     let path = path.to_owned();
     let found = found.clone();
     let role = if expected.coordinator { Role::Coordinator } else { Role::Worker };
@@ -298,14 +312,14 @@ fn check_spiffe_id(found: &SpiffeId, expected: &Expected, path: &Path) -> Result
 /// The result of [`load_trust`].
 struct LoadedTrust {
     trust: Trust,
-    /// See [`NodeIdentity::stands_alone`].
-    stands_alone: bool,
+    /// See [`NodeIdentity::is_standalone`].
+    is_standalone: bool,
 }
 
 /// Reads the trusted certificates, and checks that they accept our own chain.
 fn load_trust(
     files: &IdentityFiles,
-    expected: &Expected,
+    expected: &ExpectedIdentity,
     chain: &[CertificateDer<'static>],
     spiffe: &SpiffeId,
     now: UnixTime,
@@ -315,9 +329,9 @@ fn load_trust(
         Err(IdentityError::Missing { .. }) if self_signed => Vec::new(),
         read => read?,
     };
-    let stands_alone = self_signed && !roots.contains(&chain[0]);
-    if stands_alone {
-        if !expected.may_stand_alone {
+    let is_standalone = self_signed && !roots.contains(&chain[0]);
+    if is_standalone {
+        if !expected.may_be_standalone {
             return Err(IdentityError::SelfSigned {
                 path: files.cert.clone(),
                 ca_cert: files.ca_cert.clone(),
@@ -330,7 +344,7 @@ fn load_trust(
     for usage in [Usage::Client, Usage::Server] {
         trust.verify(chain, usage, now).map_err(|reason| own_certificate_error(files, reason))?;
     }
-    Ok(LoadedTrust { trust, stands_alone })
+    Ok(LoadedTrust { trust, is_standalone })
 }
 
 /// The error for our own certificate, which our trusted certificates have refused.
@@ -369,8 +383,9 @@ fn expiry_warnings(
     ca_not_after: Option<UnixTime>,
     now: UnixTime,
 ) -> Vec<Warning> {
-    let expires_soon = |at: UnixTime| schedule::left(at, now) < WARN_BEFORE;
-    let is_renewal_late = schedule::left(certificate.not_after, now) < schedule::lifetime(certificate) / 4;
+    let expires_soon = |at: UnixTime| schedule::time_left(at, now) < WARN_BEFORE;
+    let is_renewal_late =
+        schedule::time_left(certificate.not_after, now) < schedule::lifetime(certificate) / 4;
     let mut warnings = Vec::new();
     if expires_soon(certificate.not_after) && is_renewal_late {
         let node = certificate.spiffe.name.clone();

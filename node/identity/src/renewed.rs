@@ -12,10 +12,9 @@ use super::{
     bundle::{Bundle, leads_to},
     certificate::PeerCertificate,
     enrolled::{Enrolled, EnrolledError, load_or_create_key},
-    kept,
     key::NodeKey,
     local::{IdentityFiles, NodeIdentity, end_of},
-    pem,
+    pem, retained,
     schedule::renewal_time,
     trust::{TrustError, Usage},
     write::{IfExists, NewFile, rename, write_all},
@@ -104,13 +103,13 @@ impl RenewalKey {
             Some(bundle) => leads_to(&response.chain, bundle.cluster_id(), &bundle.roots()[0], now),
         };
         if !is_accepted {
-            return Err(EnrolledError::NoGain(certificate.not_after));
+            return Err(EnrolledError::NoImprovement(certificate.not_after));
         }
         let chain_pem: String = response.chain.iter().map(|der| pem::to_text(der)).collect();
-        kept::retain(files, current, now)?;
+        retained::retain(files, current, now)?;
         write_all(vec![NewFile::certificate(files.cert.clone(), chain_pem, IfExists::Replace)])?;
         rename(&self.path, &files.key)?;
-        kept::discard_older(files, now);
+        retained::discard_older(files, now);
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ const ROOT_DAYS: u32 = 10 * 365;
 
 /// Why a step failed. It can be repeated.
 #[derive(Debug, thiserror::Error)]
-pub enum StepError {
+pub enum RotationStepError {
     /// The CA is unusable.
     #[error(transparent)]
     Ca(#[from] CaError),
@@ -67,7 +67,7 @@ pub enum StepError {
 /// # Errors
 ///
 /// If the current root cannot be rotated (its key is not here, or not ECDSA P-256), or writing fails.
-pub fn stage(files: &IdentityFiles, cluster: &ClusterId, now: UnixTime) -> Result<Staged, StepError> {
+pub fn stage(files: &IdentityFiles, cluster: &ClusterId, now: UnixTime) -> Result<Staged, RotationStepError> {
     files.check_replaceable()?;
     let current = Ca::load(&files.ca_cert, &files.ca_key)?;
     if let Some(node) = current.coordinator() {
@@ -93,8 +93,8 @@ pub struct Staged {
 ///
 /// # Errors
 ///
-/// [`StepError::NoKey`].
-pub fn root(files: &IdentityFiles, cert_pem: &str, serial: u64) -> Result<Ca, StepError> {
+/// [`RotationStepError::NoKey`].
+pub fn root(files: &IdentityFiles, cert_pem: &str, serial: u64) -> Result<Ca, RotationStepError> {
     let key_paths =
         [files.ca_key.clone(), with_suffix(&files.ca_key, "next"), retired_key_path(&files.ca_key, serial)];
     for path in &key_paths {
@@ -104,7 +104,7 @@ pub fn root(files: &IdentityFiles, cert_pem: &str, serial: u64) -> Result<Ca, St
             return Ok(ca);
         }
     }
-    Err(StepError::NoKey(files.ca_key.clone()))
+    Err(RotationStepError::NoKey(files.ca_key.clone()))
 }
 
 /// Makes the new root the issuing root: its key replaces the old key, which is retained under another name.
@@ -112,7 +112,7 @@ pub fn root(files: &IdentityFiles, cert_pem: &str, serial: u64) -> Result<Ca, St
 /// # Errors
 ///
 /// If the files cannot be linked or renamed.
-pub fn switch(files: &IdentityFiles, serial: u64) -> Result<(), StepError> {
+pub fn switch(files: &IdentityFiles, serial: u64) -> Result<(), RotationStepError> {
     let next = with_suffix(&files.ca_key, "next");
     if !next.exists() {
         return Ok(());
@@ -139,14 +139,14 @@ pub fn reissue_own(
     identity: &NodeIdentity,
     bundle: &Bundle,
     now: UnixTime,
-) -> Result<(), StepError> {
+) -> Result<(), RotationStepError> {
     if !needs_reissue(identity, bundle, now) {
         return Ok(());
     }
     let ca = Ca::load(&files.ca_cert, &files.ca_key)?;
     let own = identity.certificate();
     if !is_on_disk(files, &own.public_key) {
-        return Err(StepError::OtherPair { cert: files.cert.clone(), key: files.key.clone() });
+        return Err(RotationStepError::OtherPair { cert: files.cert.clone(), key: files.key.clone() });
     }
     let leaf = identity.chain_der().first().map(|der| pem::to_text(der)).unwrap_or_default();
     let info = inspect(leaf.as_bytes(), now)?.swap_remove(0);

@@ -18,7 +18,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60 * 60);
 /// The maximum time to sleep before checking the wall clock again, which may be changed, or advance while the host is
 /// suspended.
-const NAP: Duration = Duration::from_secs(5 * 60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// When a certificate was issued, undoing the backdating.
 fn issued_at(certificate: &PeerCertificate) -> u64 {
@@ -42,30 +42,30 @@ pub(crate) fn renewal_time(certificate: &PeerCertificate, der: &[u8]) -> UnixTim
     UnixTime::since_unix_epoch(Duration::from_secs(issued_at(certificate)) + after)
 }
 
-/// How long to wait after a failed attempt when `left` of the certificate's lifetime remains; `jitter` (0 to 1) spreads
+/// How long to wait after a failed attempt when `time_left` of the certificate's lifetime remains; `jitter` (0 to 1) spreads
 /// nodes that failed together.
 pub fn retry_delay(left: Duration, jitter: f64) -> Duration {
     (left / RETRY_DIVISOR).mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0).clamp(RETRY_MIN, RETRY_MAX)
 }
 
 /// The time from `now` until `at`; zero if it has passed.
-pub fn left(at: UnixTime, now: UnixTime) -> Duration {
+pub fn time_left(at: UnixTime, now: UnixTime) -> Duration {
     Duration::from_secs(at.as_secs().saturating_sub(now.as_secs()))
 }
 
 /// Waits until the wall clock reaches `at`.
-pub async fn reached(at: UnixTime) {
+pub async fn sleep_until(at: UnixTime) {
     reached_by(UnixTime::now, at).await;
 }
 
-/// [`reached`] with a `clock` that tests can replace.
+/// [`sleep_until`] with a `clock` that tests can replace.
 async fn reached_by(clock: impl Fn() -> UnixTime, at: UnixTime) {
     loop {
-        let left = left(at, clock());
+        let left = time_left(at, clock());
         if left.is_zero() {
             return;
         }
-        tokio::time::sleep(left.min(NAP)).await;
+        tokio::time::sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_long_wait_follows_the_wall_clock() {
         let month = Duration::from_hours(30 * 24);
-        for (suspended, expected) in [(Duration::ZERO, month), (month, NAP)] {
+        for (suspended, expected) in [(Duration::ZERO, month), (month, CLOCK_CHECK_INTERVAL)] {
             let start = tokio::time::Instant::now();
             let clock = || {
                 let skipped = if start.elapsed().is_zero() { Duration::ZERO } else { suspended };

@@ -3,7 +3,7 @@
 use super::{
     bans::Bans,
     error::IdentityError,
-    local::{Expected, IdentityFiles, NodeIdentity},
+    local::{ExpectedIdentity, IdentityFiles, NodeIdentity},
 };
 use arc_swap::ArcSwap;
 use p2p_types::lock;
@@ -30,7 +30,7 @@ pub struct IdentityStore {
     replaced: watch::Sender<()>,
     public: arc_swap::ArcSwapOption<CertifiedKey>,
     files: IdentityFiles,
-    expected: Expected,
+    expected: ExpectedIdentity,
     bans: Bans,
     /// Held while files are read or replaced, since certificate and key are two files that must match.
     files_lock: Mutex<()>,
@@ -38,11 +38,15 @@ pub struct IdentityStore {
 
 impl IdentityStore {
     /// Loads the identity; fails as [`NodeIdentity::load`] does.
-    pub fn load(files: IdentityFiles, expected: Expected, now: UnixTime) -> Result<Self, IdentityError> {
+    pub fn load(
+        files: IdentityFiles,
+        expected: ExpectedIdentity,
+        now: UnixTime,
+    ) -> Result<Self, IdentityError> {
         let bans = Bans::default();
         let identity = NodeIdentity::load_with(&files, &expected, bans.clone(), now)?;
         // A running node cannot move to another cluster.
-        let expected = Expected { cluster_id: Some(identity.cluster_id().clone()), ..expected };
+        let expected = ExpectedIdentity { cluster_id: Some(identity.cluster_id().clone()), ..expected };
         let current = ArcSwap::from_pointee(identity);
         Ok(Self {
             current,

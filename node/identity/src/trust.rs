@@ -335,7 +335,7 @@ impl Trust {
         let unauthorized_issuer =
             coordinators.iter().find(|node| !ca_may_vouch(node, role, &peer.spiffe.name)).cloned();
         let peer = peer.issued_by(coordinators);
-        if let Some(node) = self.bans.banned_of(&peer) {
+        if let Some(node) = self.bans.banned_node_of(&peer) {
             return Err(TrustError::Banned(node));
         }
         match unauthorized_issuer {

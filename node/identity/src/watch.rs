@@ -55,7 +55,11 @@ impl FileWatch {
     /// Reloads `store` if its files have changed. `None` if there is nothing to report: nothing has changed, the
     /// contents match the current identity, or the error was already reported. Refused files are tried again at each
     /// call, since they may be in the middle of being copied.
-    pub fn look(&mut self, store: &IdentityStore, now: UnixTime) -> Option<Result<(), IdentityError>> {
+    pub fn reload_if_changed(
+        &mut self,
+        store: &IdentityStore,
+        now: UnixTime,
+    ) -> Option<Result<(), IdentityError>> {
         let on_disk = versions_of(store.files());
         if on_disk == self.loaded {
             self.refused = None;
@@ -90,26 +94,26 @@ mod tests {
         let files = write_identity(&first);
         let store = IdentityStore::load(files.clone(), expect("w", false), now()).unwrap();
         let mut watch = FileWatch::new(&store);
-        assert!(watch.look(&store, now()).is_none(), "nothing has changed");
+        assert!(watch.reload_if_changed(&store, now()).is_none(), "nothing has changed");
 
         let second = ca.issue(&request("spiffe://c/worker/w")).unwrap();
         fs::write(&files.cert, &second.cert_pem).unwrap();
-        assert_matches!(watch.look(&store, now()), Some(Err(IdentityError::KeyMismatch { .. })));
-        assert!(watch.look(&store, now()).is_none(), "reported once");
+        assert_matches!(watch.reload_if_changed(&store, now()), Some(Err(IdentityError::KeyMismatch { .. })));
+        assert!(watch.reload_if_changed(&store, now()).is_none(), "reported once");
         assert_ne!(store.current().chain_der()[0], *second.der(), "all or nothing");
         fs::write(&files.key, &second.key_pem).unwrap();
-        assert_matches!(watch.look(&store, now()), Some(Ok(())));
+        assert_matches!(watch.reload_if_changed(&store, now()), Some(Ok(())));
         assert_eq!(store.current().chain_der()[0], *second.der());
-        assert!(watch.look(&store, now()).is_none());
+        assert!(watch.reload_if_changed(&store, now()).is_none());
 
         // The same contents again, then missing for a moment.
         write_identity(&second);
-        assert!(watch.look(&store, now()).is_none(), "the files match the current identity");
+        assert!(watch.reload_if_changed(&store, now()).is_none(), "the files match the current identity");
         fs::remove_file(&files.cert).unwrap();
-        assert_matches!(watch.look(&store, now()), Some(Err(IdentityError::Missing { .. })));
-        assert!(watch.look(&store, now()).is_none(), "reported once");
+        assert_matches!(watch.reload_if_changed(&store, now()), Some(Err(IdentityError::Missing { .. })));
+        assert!(watch.reload_if_changed(&store, now()).is_none(), "reported once");
         write_identity(&second);
-        assert!(watch.look(&store, now()).is_none());
+        assert!(watch.reload_if_changed(&store, now()).is_none());
         assert_eq!(store.current().chain_der()[0], *second.der());
     }
 
@@ -121,7 +125,7 @@ mod tests {
         let store = IdentityStore::load(files.clone(), expect("w", false), now()).unwrap();
         let mut watch = FileWatch::new(&store);
         fs::write(&files.ca_cert, format!("{}{}", ca.cert_pem(), issuer("c").cert_pem())).unwrap();
-        assert_matches!(watch.look(&store, now()), Some(Ok(())));
+        assert_matches!(watch.reload_if_changed(&store, now()), Some(Ok(())));
         assert_eq!(store.current().trust().roots().len(), 2);
     }
 }

@@ -3,7 +3,7 @@
 use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Dialler, PeerConnection, SlotKey};
 use p2p_balancer::{SILENCE_TIMEOUT, TICK};
 use p2p_transport::{
-    liveness::beside,
+    liveness::with_background,
     pool::{Connector, Pool},
 };
 use std::{
@@ -88,7 +88,7 @@ impl Connector for PeerConnector {
                 dialler.recovery.report_unreachable(peer_address);
             }
         };
-        beside(report_if_slow, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
+        with_background(report_if_slow, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
     }
 
     fn is_usable(&self, connection: &PeerConnection) -> bool {

@@ -7,7 +7,7 @@ use super::{
 };
 use http::uri;
 use p2p_auth::{
-    revocation::{Live, LiveConnection},
+    revocation::{LiveConnection, LiveConnections},
     session::{Session, Side},
 };
 use p2p_identity::{GOSSIP_ALPN, PeerCertificate, explain, schedule};
@@ -17,7 +17,7 @@ use p2p_transport::{
     liveness::{Liveness, Monitored},
     read_ahead::ReadAhead,
     settings::{Outbound, PEER_TLS_BUFFER},
-    tap::{Reading, Tap},
+    tap::{ReadHook, Tap},
     tls::{STALL_ADVICE, STALLED},
 };
 use p2p_types::{NodeId, error_chain, log::Throttle};
@@ -217,7 +217,7 @@ impl PeerConnection {
     }
 
     /// Why the connection broke, if it did. With TLS 1.3, a client learns only from its first read that it was refused.
-    pub fn why_broken(&self) -> Option<&str> {
+    pub fn broken_reason(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
     }
 
@@ -251,7 +251,7 @@ impl AsRef<Connection> for PeerConnection {
 /// Keeps the first read error, for callers that otherwise only see that their call broke.
 struct FirstError(Arc<OnceLock<String>>);
 
-impl Reading for FirstError {
+impl ReadHook for FirstError {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,
@@ -270,19 +270,19 @@ impl Reading for FirstError {
 pub async fn dial(
     address: SocketAddr,
     config: Arc<rustls::ClientConfig>,
-    live: &Live,
+    live: &LiveConnections,
 ) -> Result<PeerConnection, DialError> {
     let tcp = connect(address).await?;
     let dialled = warn_if_stalled(address, handshake(Purpose::Calls, address, tcp, config, live)).await?;
     let end = Duration::from_secs(dialled.expires.as_secs()).saturating_add(reauth::LAST_CALLS);
-    dialled.close_at(schedule::reached(UnixTime::since_unix_epoch(end)));
+    dialled.close_at(schedule::sleep_until(UnixTime::since_unix_epoch(end)));
     Ok(dialled)
 }
 
 /// Whether TCP connects to `address`, and the handshake on that very connection gets no response.
 pub async fn stalls(address: SocketAddr, config: Arc<rustls::ClientConfig>) -> bool {
     let Ok(Ok(tcp)) = tokio::time::timeout(super::DIAL_TIMEOUT, connect(address)).await else { return false };
-    let live = Live::default();
+    let live = LiveConnections::default();
     let handshake = handshake(Purpose::Calls, address, tcp, config, &live);
     tokio::time::timeout(super::DIAL_TIMEOUT, handshake).await.is_err()
 }
@@ -339,7 +339,7 @@ fn valid_certificate(tls: &rustls::ClientConnection) -> Result<PeerCertificate, 
         return Err("the peer presented no certificate".to_owned());
     }
     let certificate = PeerCertificate::parse_chain(chain).map_err(|error| error.to_string())?;
-    if !certificate.is_in_time(UnixTime::now()) {
+    if !certificate.is_valid_at(UnixTime::now()) {
         return Err(format!("the certificate of {} is not currently valid", certificate.spiffe));
     }
     Ok(certificate)
@@ -351,7 +351,7 @@ pub(super) async fn handshake(
     address: SocketAddr,
     tcp: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     config: Arc<rustls::ClientConfig>,
-    live: &Live,
+    live: &LiveConnections,
 ) -> Result<PeerConnection, DialError> {
     let liveness = Arc::<Liveness>::default();
     let traffic = Arc::<Traffic>::default();

@@ -29,7 +29,7 @@ pub struct BackgroundDial {
     /// Whether relays are tried if TCP does not connect.
     pub seeks_relay: bool,
     /// Whether the pooled connection has fallen silent.
-    pub replaces: bool,
+    pub replaces_silent: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -151,7 +151,7 @@ impl Dialler {
         let is_banned = |dialled: &PeerConnection| {
             let certificate = dialled.peer_certificate();
             certificate
-                .is_some_and(|certificate| self.cluster.identity.bans().banned_of(certificate).is_some())
+                .is_some_and(|certificate| self.cluster.identity.bans().banned_node_of(certificate).is_some())
         };
         let result = match tokio::time::timeout(timeout, dialling).await {
             // Checked after the connection was registered: an eviction after this check closes it.

@@ -115,7 +115,7 @@ impl LinkTests {
     }
 
     /// Dials the peer of `connection` anew, and if that works, closes `connection` unless it responds to a ping.
-    pub(crate) fn doubt(self: &Arc<Self>, connection: &PeerConnection) {
+    pub(crate) fn test_connection(self: &Arc<Self>, connection: &PeerConnection) {
         let Some(dialler) = self.dialler.upgrade() else { return };
         let (node, address) = (connection.node.clone(), connection.address);
         if !lock(&self.doubted).insert(node.clone()) {

@@ -55,7 +55,7 @@ mod tests;
 pub use dial::{DialError, PeerConnection, dial, stalls};
 pub use dialler::{BackgroundDial, CONNECTED_TIMEOUT};
 pub use pool::PeerPool;
-pub use stream::{PeerStream, Streams, Way};
+pub use stream::{CallTransport, PeerStream, Streams};
 
 use class::Class;
 use cluster::Cluster;

@@ -177,7 +177,7 @@ impl PeerPool {
     ) -> Result<PeerConnection, Arc<DialError>> {
         let peer_address = (node.clone(), address);
         let slot = self.slots.existing(&peer_address);
-        if options.replaces
+        if options.replaces_silent
             && let Some(slot) = &slot
         {
             // A connection that only gossip uses is dropped. A connection that calls use has a monitor, whose verdict is awaited.
@@ -369,7 +369,7 @@ impl PeerPool {
     }
 
     /// Drops the connections to a node; calls in flight may finish.
-    pub fn let_go(&self, node: &NodeId) {
+    pub fn drop_connections_to(&self, node: &NodeId) {
         self.slots.remove(|key, _| key.node() == node);
     }
 
@@ -387,7 +387,7 @@ impl PeerPool {
     }
 
     /// Closes all connections, with their calls: the address that they were made from is gone.
-    pub fn sever(&self) {
+    pub fn abort_all(&self) {
         for connection in self.slots.remove(|_, _| true).iter().flat_map(|slot| slot.all()) {
             connection.liveness().closed.cancel();
         }
@@ -400,8 +400,8 @@ impl PeerPool {
 
     /// Follows up a request that got no response over `connection`, which nothing else may be watching: dials its peer anew,
     /// and if that works, closes the connection unless it responds to a ping. The peer does not become unreachable.
-    pub fn doubt(&self, connection: &PeerConnection) {
-        self.recovery.link_tests.doubt(connection);
+    pub fn test_connection(&self, connection: &PeerConnection) {
+        self.recovery.link_tests.test_connection(connection);
     }
 
     /// Pings all connections with `node`, dialled or accepted, and closes each connection that stays silent for `timeout`.
@@ -418,8 +418,8 @@ impl PeerPool {
     }
 
     /// Whether a call waits for a restarting relay.
-    pub fn holds_calls(&self) -> bool {
-        self.relays.paths.holds_calls()
+    pub fn has_calls_awaiting_relay(&self) -> bool {
+        self.relays.paths.has_calls_awaiting_relay()
     }
 
     /// The members whose dials have failed for `CLOSED_AFTER`, each with the latest error. It is up to date only while
@@ -508,7 +508,7 @@ impl PeerPool {
     }
 
     /// Whether the outbound-only `node` is reached without a relay. If that is not known, it is tried in the background.
-    pub fn look_on_lan(&self, node: &NodeId) -> bool {
+    pub fn probe_on_lan(&self, node: &NodeId) -> bool {
         self.relays.lan.probe_if_unknown(node);
         self.relays.lan.has_reached(node)
     }

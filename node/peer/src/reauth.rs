@@ -10,7 +10,7 @@ use p2p_auth::{
 };
 use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate, UnixTime, schedule};
 use p2p_proto::v1::session_service_client::SessionServiceClient;
-use p2p_transport::{connection::WeakConnection, liveness::beside};
+use p2p_transport::{connection::WeakConnection, liveness::with_background};
 use p2p_types::NodeId;
 use std::{
     sync::{
@@ -102,7 +102,7 @@ impl Reauthenticator {
             self.renew(proved).await;
             self.validity.superseded.cancel();
         };
-        beside(renewing, self.session.monitor(&self.identity)).await;
+        with_background(renewing, self.session.monitor(&self.identity)).await;
         self.validity.superseded.cancel();
         sleep(LAST_CALLS).await;
     }
@@ -159,5 +159,5 @@ impl Reauthenticator {
 /// Waits for half of the time until `end`, and at least for [`DELAY_MIN`].
 async fn halfway_to(end: UnixTime) {
     let halfway = Duration::from_secs(UnixTime::now().as_secs().midpoint(end.as_secs()));
-    tokio::join!(sleep(DELAY_MIN), schedule::reached(UnixTime::since_unix_epoch(halfway)));
+    tokio::join!(sleep(DELAY_MIN), schedule::sleep_until(UnixTime::since_unix_epoch(halfway)));
 }

@@ -9,7 +9,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_balancer::TICK;
 use p2p_gossip::engine::View;
 use p2p_proto::v1::MemberState;
-use p2p_transport::liveness::{Liveness, beside, probe_request};
+use p2p_transport::liveness::{Liveness, probe_request, with_background};
 use p2p_types::NodeId;
 use std::{
     collections::BTreeSet,
@@ -79,7 +79,7 @@ impl Recovery {
         let redial = PeerSlot::restore(Arc::downgrade(&slot));
         tokio::select! {
             // Both run, but only `redial` ends the wait.
-            _ = beside(close_silent, redial) => {}
+            _ = with_background(close_silent, redial) => {}
             () = self.cluster.gone(peer_address) => {}
         }
         self.unreachable.send_if_modified(|nodes| nodes.remove(node));
@@ -113,7 +113,7 @@ impl Recovery {
     pub(crate) fn check(self: &Arc<Self>, slot: &PeerSlot) {
         for connection in slot.all() {
             self.monitor(&connection);
-            connection.liveness().expect();
+            connection.liveness().expect_response();
         }
     }
 
@@ -168,7 +168,7 @@ async fn probe_stream(shared: Weak<crate::stream::SharedStream>) {
     let Some(stream) = shared.upgrade().map(PeerStream) else { return };
     // A stream that is full or closing cannot be probed, which is no evidence against it.
     drop(stream.call(&probe_request()).await);
-    stream.liveness().received();
+    stream.liveness().record_sign_of_life();
 }
 
 /// Runs while a connection is silent: reports the peer as unreachable, which dials it anew, and at last closes the connection,

@@ -1,6 +1,6 @@
 //! The state directory: private to its user, locked against a second process, with durable writes.
 
-use super::{PersistError, disk, writes::Writes};
+use super::{PersistError, disk, writes::WriteMetrics};
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io::{self, Read, Write},
@@ -23,7 +23,7 @@ pub struct StateDirectory(Arc<LockedDirectory>);
 #[derive(Debug)]
 struct LockedDirectory {
     path: PathBuf,
-    writes: Writes,
+    writes: WriteMetrics,
     /// The lock is released when the file is closed, even if the process dies.
     _lock: File,
 }
@@ -61,7 +61,7 @@ impl StateDirectory {
             Err(TryLockError::Error(source)) => return Err(directory_error(source)),
         }
         lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())).map_err(directory_error)?;
-        Ok(Self(Arc::new(LockedDirectory { path: absolute, writes: Writes::default(), _lock: lock })))
+        Ok(Self(Arc::new(LockedDirectory { path: absolute, writes: WriteMetrics::default(), _lock: lock })))
     }
 
     /// The absolute path of the directory.
@@ -70,7 +70,7 @@ impl StateDirectory {
     }
 
     /// The metrics of the directory.
-    pub fn writes(&self) -> &Writes {
+    pub fn writes(&self) -> &WriteMetrics {
         &self.0.writes
     }
 

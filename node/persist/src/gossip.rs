@@ -185,7 +185,7 @@ impl GossipFile {
     /// # Errors
     ///
     /// If saving fails; the previous members are kept.
-    pub fn remember(&self, members: Vec<KnownMember>) -> Result<bool, PersistError> {
+    pub fn save_members(&self, members: Vec<KnownMember>) -> Result<bool, PersistError> {
         self.replace(|state| state.members = members)
     }
 
@@ -194,8 +194,11 @@ impl GossipFile {
         self.state.load().local_addresses.clone()
     }
 
-    /// [`Self::remember`] for the local addresses of outbound-only members.
-    pub fn remember_local(&self, addresses: BTreeMap<NodeId, SocketAddr>) -> Result<bool, PersistError> {
+    /// [`Self::save_members`] for the local addresses of outbound-only members.
+    pub fn save_local_addresses(
+        &self,
+        addresses: BTreeMap<NodeId, SocketAddr>,
+    ) -> Result<bool, PersistError> {
         self.replace(|state| state.local_addresses = addresses)
     }
 
@@ -205,13 +208,13 @@ impl GossipFile {
         state.expected.clone().into_iter().chain(state.stopped.clone()).collect()
     }
 
-    /// [`Self::remember`] for the expected members. It calls `list` under the lock for changes, so that no older list overwrites
-    /// a newer list.
+    /// [`Self::save_members`] for the expected members. It calls `list` under the lock for changes, so that no older list
+    /// overwrites a newer list.
     ///
     /// # Errors
     ///
     /// If saving fails; the previous list is kept.
-    pub fn expect(&self, list: impl FnOnce() -> ExpectedMembers) -> Result<bool, PersistError> {
+    pub fn save_expected(&self, list: impl FnOnce() -> ExpectedMembers) -> Result<bool, PersistError> {
         self.replace(|state| {
             (state.stopped, state.expected) = list().into_iter().partition(|(_, member)| member.has_stopped);
         })

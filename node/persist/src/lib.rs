@@ -62,5 +62,5 @@ pub use self::{
     file::{Loaded, MAX_FILE_LEN, StateFile},
     gossip::{GossipFile, KnownMember},
     journal::Journal,
-    writes::Writes,
+    writes::WriteMetrics,
 };

@@ -382,8 +382,8 @@ fn members_outlive_a_restart_and_are_written_only_when_they_change() {
     };
     let first = fixture.start("n", 1_000).unwrap();
     assert_eq!(first.members(), []);
-    assert!(first.remember(vec![member(1), member(2)]).unwrap());
-    assert!(!first.remember(vec![member(1), member(2)]).unwrap(), "nothing to write");
+    assert!(first.save_members(vec![member(1), member(2)]).unwrap());
+    assert!(!first.save_members(vec![member(1), member(2)]).unwrap(), "nothing to write");
     first.raise(Epoch(5_000)).unwrap();
     let second = fixture.start("n", 1_000).unwrap();
     assert_eq!((second.epoch(), second.members()), (Epoch(5_001), vec![member(1), member(2)]));

@@ -14,13 +14,13 @@ struct Labels {
 
 /// Writes to a state directory. Clones share the counts.
 #[derive(Clone, Debug)]
-pub struct Writes {
+pub struct WriteMetrics {
     all: Family<Labels, Counter>,
     succeeded: Counter,
     failed: Counter,
 }
 
-impl Default for Writes {
+impl Default for WriteMetrics {
     fn default() -> Self {
         let all = Family::<Labels, Counter>::default();
         let counter = |result| all.get_or_create_owned(&Labels { result });
@@ -28,7 +28,7 @@ impl Default for Writes {
     }
 }
 
-impl Writes {
+impl WriteMetrics {
     /// The counts as a metric.
     pub fn metric(&self) -> impl Metric {
         self.all.clone()

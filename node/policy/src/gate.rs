@@ -50,7 +50,7 @@ impl<'a> Requester<'a> {
     }
 
     /// Whether `callers` includes this caller, by the rules of a node's own `access`.
-    pub fn is(&self, callers: &Allow) -> bool {
+    pub fn is_among(&self, callers: &Allow) -> bool {
         if self.is_unverified {
             return matches!(callers, Allow::Anonymous | Allow::Authenticated);
         }
@@ -68,7 +68,7 @@ impl<'a> Requester<'a> {
     /// [`Self::is`] by the rules of a policy, which ignores a subject that nobody vouches for.
     fn is_strictly(&self, callers: &Allow) -> bool {
         let is_subject = matches!(callers, Allow::Subject(_)) && callers.workload().is_none();
-        (self.subject_vouched || !is_subject) && self.is(callers)
+        (self.subject_vouched || !is_subject) && self.is_among(callers)
     }
 
     /// Whether it has neither credentials nor a local user.
@@ -359,7 +359,9 @@ impl Gate<'_> {
             OwnRule::Refuses(_) => false,
             OwnRule::Lists(_) => true,
             // A caller that no rule lists needs credentials.
-            OwnRule::None => matches!(verdict, Verdict::Allowed(_)) || requester.is(&Allow::Authenticated),
+            OwnRule::None => {
+                matches!(verdict, Verdict::Allowed(_)) || requester.is_among(&Allow::Authenticated)
+            }
         };
         Decision {
             allowed: passes_policy && passes_node,
@@ -382,7 +384,7 @@ impl Gate<'_> {
     fn own_rule(&self, requester: &Requester<'_>, path: &str) -> OwnRule {
         let matches = self.access.matches(path);
         for rule in matches.other_case.iter().chain(&matches.exact) {
-            if !rule.allow.iter().any(|callers| requester.is(callers)) {
+            if !rule.allow.iter().any(|callers| requester.is_among(callers)) {
                 return OwnRule::Refuses(rule.line);
             }
         }

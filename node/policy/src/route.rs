@@ -194,7 +194,7 @@ impl Route {
 
     /// The instance among the `members` of a subset that gets `key`. It is healthy, unless no member is. `names` returns the node
     /// and the name of an instance.
-    pub fn place<'a>(
+    pub fn instance_for_key<'a>(
         key: &[u8],
         members: &[usize],
         names: impl Fn(usize) -> [&'a str; 2],
@@ -213,7 +213,7 @@ impl Route {
         best.map(|best| best.index)
     }
 
-    /// [`Self::arrange`], [`Self::draw`] and [`Self::place`] for a single call.
+    /// [`Self::arrange`], [`Self::draw`] and [`Self::instance_for_key`] for a single call.
     pub fn select(
         &self,
         instances: &[Instance<'_>],
@@ -227,7 +227,7 @@ impl Route {
         let mut preferred = subsets.members.swap_remove(subset);
         if let Some(key) = key {
             let names = |index: usize| [instances[index].node, instances[index].name];
-            preferred = Vec::from_iter(Self::place(key, &preferred, names, is_healthy));
+            preferred = Vec::from_iter(Self::instance_for_key(key, &preferred, names, is_healthy));
         }
         Some(Selection { subset, preferred, eligible: subsets.eligible })
     }

@@ -2,7 +2,8 @@
 
 use crate::upstream::Upstream;
 use p2p_balancer::{
-    Change, CircuitState, CircuitStatus, Condition, Ejection, EndpointGuard, EndpointState, MethodState,
+    CircuitChange, CircuitState, CircuitStatus, Condition, Ejection, EndpointGuard, EndpointState,
+    MethodState,
 };
 use p2p_types::{MonotonicTime, NodeId, ServiceName, outcome::CallOutcome};
 use prometheus_client::metrics::counter::Counter;
@@ -17,7 +18,7 @@ use std::{
 };
 
 /// `now` on the clock that all endpoints share.
-pub(crate) fn moment(now: Instant) -> MonotonicTime {
+pub(crate) fn monotonic_time(now: Instant) -> MonotonicTime {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     MonotonicTime::at(now.saturating_duration_since(*ORIGIN))
 }
@@ -64,7 +65,7 @@ pub struct Endpoint {
 
 /// The state of a provider, for display.
 #[derive(Clone, Copy, Debug)]
-pub struct Snapshot {
+pub struct EndpointSnapshot {
     /// The state of its circuit breaker.
     pub circuit: CircuitState,
     /// Calls from here that have no complete response yet.
@@ -119,7 +120,7 @@ impl Endpoint {
 
     /// Whether it responds.
     pub fn condition(&self) -> Condition {
-        self.state.report(moment(Instant::now())).condition
+        self.state.report(monotonic_time(Instant::now())).condition
     }
 
     /// Sets whether the endpoint responds, and logs a change. An endpoint that `awaits_relay` may be out of reach only because a
@@ -133,7 +134,7 @@ impl Endpoint {
         if condition == Condition::Responsive {
             p2p_types::info!(peer.id = %self.node, %service, "provider responds again");
             if before == Condition::Unreachable {
-                self.reached();
+                self.record_reached();
             }
         } else if awaits_relay && condition != Condition::Unresponsive {
             p2p_types::info!(peer.id = %self.node, %service, "provider waits for a relay's restart; calls prefer others");
@@ -171,7 +172,7 @@ impl Endpoint {
 
     /// The remaining time of its ejection, if it is ejected.
     pub(super) fn ejected_for(&self, now: Instant) -> Option<Duration> {
-        match self.state.report(moment(now)).gate {
+        match self.state.report(monotonic_time(now)).status {
             CircuitStatus::Closed | CircuitStatus::HalfOpen => None,
             CircuitStatus::Open { left } => Some(left),
         }
@@ -179,13 +180,13 @@ impl Endpoint {
 
     /// Why it is ejected, until it passes a trial.
     pub fn ejection(&self) -> Option<Ejection> {
-        self.state.report(moment(Instant::now())).ejection
+        self.state.report(monotonic_time(Instant::now())).ejection
     }
 
     /// Its current state.
-    pub fn snapshot(&self) -> Snapshot {
-        let report = self.state.report(moment(Instant::now()));
-        Snapshot {
+    pub fn snapshot(&self) -> EndpointSnapshot {
+        let report = self.state.report(monotonic_time(Instant::now()));
+        EndpointSnapshot {
             circuit: report.circuit,
             in_flight: self.in_flight.load(Ordering::Relaxed) as usize,
             latency: report.latency,
@@ -208,23 +209,23 @@ impl Endpoint {
     }
 
     /// Records that a connection to it works again.
-    pub(crate) fn reached(&self) {
+    pub(crate) fn record_reached(&self) {
         self.report_change(self.state.reached());
     }
 
     /// Logs and counts an ejection or its end, and has the health of a process checked soon.
-    fn report_change(&self, change: Option<Change>) {
+    fn report_change(&self, change: Option<CircuitChange>) {
         let Some(change) = change else { return };
         let service = self.service();
         match change {
-            Change::Ejected { again: true, .. } => {
+            CircuitChange::Ejected { is_repeated: true, .. } => {
                 self.ejections.inc();
             }
-            Change::Ejected { why: reason, pause: duration, again: false } => {
+            CircuitChange::Ejected { reason, duration, is_repeated: false } => {
                 self.ejections.inc();
                 p2p_types::warn!(peer.id = %self.node, %service, upstream = self.upstream_name(), seconds = duration.as_secs(), why = %reason, "provider ejected: its calls fail");
             }
-            Change::Restored => {
+            CircuitChange::Restored => {
                 p2p_types::info!(peer.id = %self.node, %service, upstream = self.upstream_name(), "provider restored: its calls succeed again");
             }
         }

@@ -12,18 +12,18 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// The result of decoding the descriptors with a digest: a schema, or why they are unusable. It never changes, since the digest
 /// determines the bytes.
-pub type Decoded = Result<Arc<Schema>, Arc<str>>;
+pub type DecodeResult = Result<Arc<Schema>, Arc<str>>;
 
 /// Schemas by digest, including digests of unusable descriptors. It has one shard, since a schema must fit into its shard.
 #[derive(Debug)]
-pub struct SchemaCache(Mutex<Cache<[u8; 32], Decoded, BySize>>);
+pub struct SchemaCache(Mutex<Cache<[u8; 32], DecodeResult, BySize>>);
 
 /// Weighs an entry by its size. Each entry has a minimum weight, which limits the cache to [`CACHE_LIMIT`] entries.
 #[derive(Clone)]
 struct BySize;
 
-impl Weighter<[u8; 32], Decoded> for BySize {
-    fn weight(&self, _: &[u8; 32], decoded: &Decoded) -> u64 {
+impl Weighter<[u8; 32], DecodeResult> for BySize {
+    fn weight(&self, _: &[u8; 32], decoded: &DecodeResult) -> u64 {
         let bytes = decoded.as_ref().map_or_else(|reason| reason.len(), |schema| schema.encoded().len());
         bytes.max(CACHE_BYTES / CACHE_LIMIT) as u64
     }
@@ -37,12 +37,12 @@ impl Default for SchemaCache {
 
 impl SchemaCache {
     /// The cached result for `digest`.
-    pub fn get(&self, digest: &[u8; 32]) -> Option<Decoded> {
+    pub fn get(&self, digest: &[u8; 32]) -> Option<DecodeResult> {
         lock(&self.0).get(digest).cloned()
     }
 
     /// Caches the result for `digest`.
-    pub fn insert(&self, digest: [u8; 32], decoded: Decoded) {
+    pub fn insert(&self, digest: [u8; 32], decoded: DecodeResult) {
         lock(&self.0).insert(digest, decoded);
     }
 }

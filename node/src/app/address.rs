@@ -79,7 +79,7 @@ async fn follow_host_address(
 /// hang.
 fn sever_if_gone(before: Option<SocketAddr>, gossip: &Gossip) {
     if before.is_some_and(|before| !advertise::is_local(before.ip())) {
-        gossip.pool().sever();
+        gossip.pool().abort_all();
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn start(config: &Config, metrics: &Metrics) {
         Unit::Bytes,
         "buffered",
         "Data of calls that waits for its reader",
-        BudgetGauge { read: Budget::held },
+        BudgetGauge { read: Budget::buffered },
     );
     metrics.register_in(
         Unit::Bytes,

@@ -5,7 +5,7 @@ use super::{
     node::Node,
     start::{self, Ports, StartingNode},
 };
-use crate::server::resume::handover::Sockets;
+use crate::server::resume::handover::ParkedSockets;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body as HttpBody;
@@ -28,7 +28,7 @@ pub struct NodeBuilder {
     join: Option<JoinSource>,
     accept_state_loss: bool,
     reload_source: Option<ReloadSource>,
-    parked: Sockets,
+    parked: ParkedSockets,
 }
 
 impl NodeBuilder {
@@ -40,7 +40,7 @@ impl NodeBuilder {
             join: None,
             accept_state_loss: false,
             reload_source: None,
-            parked: Sockets::default(),
+            parked: ParkedSockets::default(),
         }
     }
 
@@ -70,7 +70,7 @@ impl NodeBuilder {
     }
 
     /// Resumes the TCP connections that the previous process has `parked`.
-    pub(super) fn resume(self, parked: Sockets) -> Self {
+    pub(super) fn resume(self, parked: ParkedSockets) -> Self {
         Self { parked, ..self }
     }
 

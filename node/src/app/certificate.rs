@@ -4,8 +4,8 @@ use super::error::StartError;
 use p2p_cluster::enrol::{JoinError, JoinSource, Recovery, RenewalMetrics, TokenStore, join, recover};
 use p2p_config::{Config, advertise};
 use p2p_identity::{
-    BootstrapPolicy, Created, Expected, IdentityError, IdentityFiles, IdentityStore, Joining, NodeIdentity,
-    San, UnixTime, configured, enrolled, ensure,
+    BootstrapOutcome, BootstrapPolicy, ExpectedIdentity, IdentityError, IdentityFiles, IdentityStore,
+    Joining, NodeIdentity, San, UnixTime, configured, enrolled, ensure,
 };
 use p2p_types::Role;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub(super) async fn obtain(
     let files = IdentityFiles::of(config);
     let created = create_if_missing(config, &files, source.is_some()).await?;
     if let Some(source) = source {
-        if created == Created::MustEnrol {
+        if created == BootstrapOutcome::MustEnrol {
             enrol(config, source, &files, listening, tokens).await?;
         } else {
             tracing::info!(%source, "this node has a certificate; the join token is not used");
@@ -50,11 +50,11 @@ async fn recover_expired(
     renewals: &RenewalMetrics,
 ) -> Result<(), StartError> {
     let Some(last_second) = expired.valid_at() else { return Err(expired.into()) };
-    let expected = Expected::of(config);
+    let expected = ExpectedIdentity::of(config);
     let load_files = files.clone();
     // Loaded as of its last valid second, so that it can still sign.
     let identity = blocking(move || NodeIdentity::load(&load_files, &expected, last_second)).await??;
-    if identity.stands_alone() {
+    if identity.is_standalone() {
         return Err(expired.into());
     }
     tracing::warn!(%expired, "recovering");
@@ -94,20 +94,24 @@ async fn create_if_missing(
     config: &Config,
     files: &IdentityFiles,
     may_join: bool,
-) -> Result<Created, StartError> {
+) -> Result<BootstrapOutcome, StartError> {
     let config = config.clone();
     let files = files.clone();
     blocking(move || create_blocking(&config, &files, may_join)).await?
 }
 
 /// The blocking part of [`create_if_missing`]. First completes a join or renewal that was interrupted.
-fn create_blocking(config: &Config, files: &IdentityFiles, may_join: bool) -> Result<Created, StartError> {
+fn create_blocking(
+    config: &Config,
+    files: &IdentityFiles,
+    may_join: bool,
+) -> Result<BootstrapOutcome, StartError> {
     if enrolled::complete(files).map_err(JoinError::from)? {
         tracing::info!(certificate = %files.cert.display(), "completed an interrupted join or renewal");
     }
     let policy = BootstrapPolicy::of(config, may_join);
     let created = ensure(files, &policy, UnixTime::now())?;
-    if created == Created::SelfSigned {
+    if created == BootstrapOutcome::SelfSigned {
         tracing::warn!(
             certificate = %files.cert.display(),
             "ssl_verify is off: created a self-signed certificate; this node stands alone and joins no cluster"
@@ -150,7 +154,7 @@ async fn load(
     config: &Config,
     files: &IdentityFiles,
 ) -> Result<Result<IdentityStore, IdentityError>, StartError> {
-    let expected = Expected::of(config);
+    let expected = ExpectedIdentity::of(config);
     let files = files.clone();
     blocking(move || {
         let store = IdentityStore::load(files, expected, UnixTime::now())?;

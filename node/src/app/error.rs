@@ -3,7 +3,7 @@
 use p2p_auth::audit::AuditError;
 use p2p_cluster::enrol::{JoinError, RenewError};
 use p2p_config::hardening;
-use p2p_gossip::record::Refusal;
+use p2p_gossip::record::RecordRefusal;
 use p2p_identity::IdentityError;
 use p2p_persist::PersistError;
 use p2p_proxy::{
@@ -78,7 +78,7 @@ pub enum StartError {
     Upstream(#[from] LoadError),
     /// The node's own records are invalid.
     #[error("this node's records cannot be published: {0}")]
-    Records(#[from] Refusal),
+    Records(#[from] RecordRefusal),
     /// The process cannot listen for signals.
     #[error("cannot listen for signals: {error}")]
     Signals {

@@ -6,11 +6,11 @@ use crate::{
     host,
     host::{
         Request, Response, hosts_file,
-        hosts_file::{Entry, UNREACHABLE},
+        hosts_file::{HostsEntry, UNREACHABLE},
     },
     server::Server,
 };
-use p2p_config::{HostProblems, declared::Declared};
+use p2p_config::{HostProblems, declared::DeclaredListener};
 use std::{
     collections::BTreeMap, io, net::IpAddr, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration,
 };
@@ -65,7 +65,7 @@ impl HostSetup {
 
     /// Asks `p2p-host` for whatever the host lacks, and publishes what is still wrong. `declared` is `None` until the node has
     /// its policy, which leaves the names of its last run in place.
-    pub(super) async fn repair(&self, declared: Option<&[Declared]>) {
+    pub(super) async fn repair(&self, declared: Option<&[DeclaredListener]>) {
         let mut attempts = self.attempts.lock().await;
         let deadline = Instant::now() + host::TIMEOUT;
         let mut problems = HostProblems::default();
@@ -106,10 +106,10 @@ impl HostSetup {
 
 /// The entries of `/etc/hosts` for the `declared` listeners that have a name. A name is unreachable if none of its ports is open,
 /// or if another program has one of its ports, and would get its clients.
-fn entries_of(declared: &[Declared]) -> Vec<Entry> {
+fn entries_of(declared: &[DeclaredListener]) -> Vec<HostsEntry> {
     let mut addresses = BTreeMap::new();
     let mut taken = Vec::new();
-    for Declared { listener, problem } in declared {
+    for DeclaredListener { listener, problem } in declared {
         let (Some(name), IpAddr::V4(listener_ip)) = (&listener.name, listener.listen.ip()) else { continue };
         let address = addresses.entry(name.clone()).or_insert(UNREACHABLE);
         match problem.as_deref() {
@@ -120,11 +120,11 @@ fn entries_of(declared: &[Declared]) -> Vec<Entry> {
     }
     // A taken port overrides the address that another, open port has given the same name.
     addresses.extend(taken);
-    addresses.into_iter().map(|(name, address)| Entry { name, address }).collect()
+    addresses.into_iter().map(|(name, address)| HostsEntry { name, address }).collect()
 }
 
 /// Has `/etc/hosts` rewritten unless its block has exactly these `entries`.
-async fn repair_names(entries: Vec<Entry>, last: &mut Option<Attempt>, deadline: Instant) -> Response {
+async fn repair_names(entries: Vec<HostsEntry>, last: &mut Option<Attempt>, deadline: Instant) -> Response {
     // A node without names has nothing to remove unless the block is its own.
     if entries.is_empty() && !has_socket() {
         return Ok(());

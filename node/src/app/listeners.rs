@@ -5,13 +5,13 @@
 use super::{host::HostSetup, taken_ports::TakenPorts};
 use crate::server::{
     Server,
-    listener::{Bound, is_port_of_another_program},
+    listener::{BoundListeners, is_port_of_another_program},
     stop::fdstore,
 };
 use p2p_auth::{Auth, PolicyState};
 use p2p_config::{
     Config, Listener,
-    declared::{Declared, plan},
+    declared::{DeclaredListener, plan},
 };
 use p2p_proxy::upstream::Upstreams;
 use p2p_types::lock;
@@ -36,7 +36,7 @@ pub(super) struct AllListeners {
     /// The policy's listeners for this node; `None` until the node knows the policy.
     entries: Mutex<Option<Vec<Listener>>>,
     /// The same listeners, each with its problem if it is not open.
-    declared: watch::Sender<Vec<Declared>>,
+    declared: watch::Sender<Vec<DeclaredListener>>,
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
     taken: TakenPorts,
@@ -50,7 +50,7 @@ impl AllListeners {
         auth: Arc<Auth>,
         upstreams: Arc<Upstreams>,
         server: Arc<Server>,
-        declared: watch::Sender<Vec<Declared>>,
+        declared: watch::Sender<Vec<DeclaredListener>>,
         declared_version: watch::Sender<u64>,
         taken: TakenPorts,
         host: HostSetup,
@@ -111,12 +111,17 @@ impl AllListeners {
     }
 
     /// Replaces the open listeners with the node's `own`, and those of the policy.
-    pub(super) fn open(&self, config: &Config, own: Bound) {
+    pub(super) fn open(&self, config: &Config, own: BoundListeners) {
         self.open_with(config, own, |all| self.server.open_listeners(all));
     }
 
     /// Like [`Self::open`], but passes the bound sockets to `open` instead of the server.
-    pub(super) fn open_with(&self, config: &Config, mut bound: Bound, open: impl FnOnce(Bound)) {
+    pub(super) fn open_with(
+        &self,
+        config: &Config,
+        mut bound: BoundListeners,
+        open: impl FnOnce(BoundListeners),
+    ) {
         let entries = lock(&self.entries).clone();
         let declared = self.bind(config, entries.as_deref().unwrap_or_default(), &mut bound);
         self.server.listeners().bind_second_sockets(&mut bound, &mut lock(&self.second_sockets_failed));
@@ -128,7 +133,7 @@ impl AllListeners {
     }
 
     /// Gives the upstreams the addresses of the node's `own` listeners before those open, since a call to a listener would loop.
-    pub(super) fn never_dial(&self, config: &Config, own: &Bound) {
+    pub(super) fn never_dial(&self, config: &Config, own: &BoundListeners) {
         let mut addresses = own.addresses();
         addresses.extend(open_addresses(&self.declared.borrow()));
         self.upstreams.set_own_addresses(addresses, config.listen_socket.clone());
@@ -136,9 +141,14 @@ impl AllListeners {
 
     /// Binds each of the policy's `entries` that the host allows, and adds it to `bound`. Returns all entries with their
     /// problems.
-    fn bind(&self, config: &Config, entries: &[Listener], bound: &mut Bound) -> Vec<Declared> {
+    fn bind(
+        &self,
+        config: &Config,
+        entries: &[Listener],
+        bound: &mut BoundListeners,
+    ) -> Vec<DeclaredListener> {
         let mut declared = plan(config, entries, &self.upstreams.addresses());
-        for Declared { listener, problem } in &mut declared {
+        for DeclaredListener { listener, problem } in &mut declared {
             if problem.is_none() {
                 *problem = self.bind_one(listener, bound).err();
             }
@@ -147,11 +157,11 @@ impl AllListeners {
     }
 
     /// Adds `listener` to `bound`, unless its port belongs to another program. The error is the listener's problem.
-    fn bind_one(&self, listener: &Listener, bound: &mut Bound) -> Result<(), String> {
+    fn bind_one(&self, listener: &Listener, bound: &mut BoundListeners) -> Result<(), String> {
         let sockets = self.server.listeners();
         // A node that ran in a terminal mistakes the socket that systemd keeps for the unit for another program's, and records
         // it.
-        if sockets.holds(listener.listen) {
+        if sockets.has_socket_at(listener.listen) {
             self.taken.remove(listener);
         }
         if self.taken.contains(listener) {
@@ -168,7 +178,7 @@ impl AllListeners {
     }
 
     /// Publishes `declared`, and logs each problem once.
-    fn record(&self, declared: Vec<Declared>) {
+    fn record(&self, declared: Vec<DeclaredListener>) {
         let previous = self.declared.send_replace(declared.clone());
         for new in declared.iter().filter(|listener| !previous.contains(listener)) {
             if let Some(error) = &new.problem {
@@ -179,7 +189,7 @@ impl AllListeners {
     }
 }
 
-fn open_addresses(declared: &[Declared]) -> Vec<SocketAddr> {
+fn open_addresses(declared: &[DeclaredListener]) -> Vec<SocketAddr> {
     let open = declared.iter().filter(|entry| entry.problem.is_none());
     open.flat_map(|entry| entry.listener.address().sockets()).collect()
 }

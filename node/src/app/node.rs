@@ -12,13 +12,13 @@ use super::{
 use crate::{
     diagnose::node::ports::check_ports,
     rpc::insight::export_findings,
-    server::{Server, listener::Bound, resume::handover::Sockets},
+    server::{Server, listener::BoundListeners, resume::handover::ParkedSockets},
 };
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_auth::{token, token::SignerFile};
-use p2p_cluster::{enrol::CaRenewer, gossip::Memory};
+use p2p_cluster::{enrol::CaRenewer, gossip::MemberSaver};
 use p2p_config::{Config, ConfigErrors, ReloadReport};
-use p2p_gossip::{engine::View, record::Refusal};
+use p2p_gossip::{engine::View, record::RecordRefusal};
 use p2p_peer::PeerPool;
 use p2p_proxy::{limit::Limits, registry::Registry};
 use p2p_telemetry::Metrics;
@@ -41,7 +41,7 @@ pub(super) struct NodeHandles {
     pub(super) live_config: LiveConfig,
     pub(super) publisher: Arc<Publisher>,
     /// The members' addresses, saved for the next start; `None` for a stand-alone node.
-    pub(super) memory: Option<Memory>,
+    pub(super) memory: Option<MemberSaver>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) shutdown: Shutdown,
     pub(super) server: Arc<Server>,
@@ -63,7 +63,7 @@ impl Node {
         server_task: JoinHandle<()>,
         renewal: Option<BoxFuture<'static, ()>>,
         ca_renewer: CaRenewer,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, RecordRefusal> {
         let publisher = handles.publisher.clone();
         let Parts { local, registry, upstreams, limits, .. } = &handles.parts;
         let gossip = &local.gossip;
@@ -81,7 +81,7 @@ impl Node {
             tokio::spawn(upkeep::follow_trust(publisher.clone())),
             tokio::spawn(ca_renewer.run()),
             tokio::spawn(handles.live_config.follow_source_address()),
-            tokio::spawn(gossip.expected_members().clone().keep()),
+            tokio::spawn(gossip.expected_members().clone().run()),
             tokio::spawn(follow_cluster(registry.clone(), gossip.pool().clone(), gossip.view())),
             tokio::spawn(publish::follow_services(publisher.clone())),
             tokio::spawn(forget_idle(limits.clone(), gossip.pool().clone())),
@@ -99,7 +99,7 @@ impl Node {
         }
         let autosave = handles.live_config.config().state_autosave_interval;
         if let Some(memory) = handles.memory.clone() {
-            background.push(tokio::spawn(memory.keep(autosave)));
+            background.push(tokio::spawn(memory.run(autosave)));
         }
         Ok(Self { handles, server_task, background })
     }
@@ -145,12 +145,12 @@ impl Node {
     }
 
     /// Starts to serve clients.
-    pub(super) async fn open(&self, listeners: Bound, parked: Sockets) {
+    pub(super) async fn open(&self, listeners: BoundListeners, parked: ParkedSockets) {
         let NodeHandles { parts, live_config, metrics, membership, .. } = &self.handles;
         tokio::spawn(export_findings(parts.statistics(), parts.shutdown.clone(), metrics));
         tokio::spawn(check_ports(parts.local.clone(), parts.shutdown.clone()));
         live_config.open(listeners, parked).await;
-        tokio::spawn(live_config.clone().follow_policy(membership.policy.standing()));
+        tokio::spawn(live_config.clone().follow_policy(membership.policy.enforcement_status()));
         tokio::spawn(live_config.clone().retry_unavailable(parts.shutdown.clone()));
     }
 
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// On a coordinator, creates and publishes the keys that sign access tokens, and starts to rotate them.
-    pub(super) async fn rotate_signers(&mut self) -> Result<(), Refusal> {
+    pub(super) async fn rotate_signers(&mut self) -> Result<(), RecordRefusal> {
         let publisher = self.handles.publisher.clone();
         if publisher.identity.current().spiffe().role != Role::Coordinator {
             return Ok(());
@@ -223,7 +223,7 @@ impl Node {
         let gossip = &self.handles.parts.local.gossip;
         let own = self.handles.publisher.identity.current().spiffe().name.clone();
         // Any request to the gossip task would do; only its response matters.
-        tokio::time::timeout(timeout, gossip.why(own)).await.is_ok()
+        tokio::time::timeout(timeout, gossip.evidence(own)).await.is_ok()
     }
 
     /// Waits until an essential task has ended, which is a bug, and returns its name. The node should then be restarted.

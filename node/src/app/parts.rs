@@ -14,7 +14,7 @@ use crate::{
 };
 use p2p_auth::{Auth, audit::Audit, token::Issuer};
 use p2p_cluster::enrol::{Enrolment, Rotation};
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_proxy::{insight::Insight, limit::Limits, registry::Registry, router::Router, upstream::Upstreams};
 use p2p_telemetry::trace::Tracer;
 use p2p_transport::shutdown::ShutdownWatch;
@@ -40,7 +40,7 @@ pub(super) struct Parts {
     pub(super) upstreams: Arc<Upstreams>,
     pub(super) shutdown: ShutdownWatch,
     /// The current configuration, and a way to reload it.
-    pub(super) running: Running,
+    pub(super) running: RunningConfig,
 }
 
 impl Parts {

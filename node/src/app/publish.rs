@@ -3,10 +3,10 @@
 use super::parts::Parts;
 use bytes::Bytes;
 use p2p_auth::token::Issuer;
-use p2p_cluster::{gossip::Gossip, policy::Standing};
+use p2p_cluster::{gossip::Gossip, policy::EnforcementStatus};
 use p2p_config::{Config, Labels};
 use p2p_gossip::{
-    record::{OwnRecords, Refusal},
+    record::{OwnRecords, RecordRefusal},
     relay,
 };
 use p2p_identity::{Anchors, IdentityError, IdentityStore, NodeIdentity, Reloaded, UnixTime};
@@ -85,7 +85,7 @@ pub(super) struct Publisher {
     /// Whether the node retires with its stop.
     pub(super) is_retiring: watch::Sender<bool>,
     zone_and_labels: std::sync::Mutex<(String, Labels)>,
-    policy: watch::Receiver<Standing>,
+    policy: watch::Receiver<EnforcementStatus>,
     expiry: ExpiryGauges,
     /// The token signers that this node publishes because their coordinators do not.
     orphaned_signers: watch::Sender<Vec<TokenSigner>>,
@@ -103,7 +103,7 @@ impl Publisher {
         anchors: &Arc<Anchors>,
         parts: &Parts,
         advertised: &[SocketAddr],
-        policy: watch::Receiver<Standing>,
+        policy: watch::Receiver<EnforcementStatus>,
         metrics: &Metrics,
     ) -> Arc<Self> {
         let expiry = ExpiryGauges {
@@ -157,20 +157,23 @@ impl Publisher {
 
     /// Publishes this node's record and services, signed with the current identity. If that identity has expired, they are
     /// published later, with its successor.
-    pub(super) async fn publish(&self) -> Result<(), Refusal> {
+    pub(super) async fn publish(&self) -> Result<(), RecordRefusal> {
         let _publishing = self.publishing.lock().await;
         loop {
             let identity = self.identity.current();
             match self.publish_as(&identity).await {
                 // The certificate was replaced meanwhile, so gossip has signed with the new key. Try again.
-                Err(Refusal::Untrusted { .. }) if !Arc::ptr_eq(&identity, &self.identity.current()) => {}
-                Err(Refusal::Untrusted { .. }) if UnixTime::now() > identity.not_after() => return Ok(()),
+                Err(RecordRefusal::Untrusted { .. }) if !Arc::ptr_eq(&identity, &self.identity.current()) => {
+                }
+                Err(RecordRefusal::Untrusted { .. }) if UnixTime::now() > identity.not_after() => {
+                    return Ok(());
+                }
                 result => return result,
             }
         }
     }
 
-    async fn publish_as(&self, identity: &NodeIdentity) -> Result<(), Refusal> {
+    async fn publish_as(&self, identity: &NodeIdentity) -> Result<(), RecordRefusal> {
         self.expiry.set(identity);
         let node = self.node_record(identity);
         self.gossip.publish(OwnRecords { node, services: self.registry.records() }).await
@@ -233,7 +236,11 @@ impl Publisher {
     }
 
     /// Publishes a new zone and new labels.
-    pub(super) async fn set_zone_and_labels(&self, zone: String, labels: Labels) -> Result<(), Refusal> {
+    pub(super) async fn set_zone_and_labels(
+        &self,
+        zone: String,
+        labels: Labels,
+    ) -> Result<(), RecordRefusal> {
         *lock(&self.zone_and_labels) = (zone, labels);
         self.publish().await
     }
@@ -312,7 +319,7 @@ pub(super) async fn follow_orphaned_signers(
     loop {
         let view = views.borrow_and_update().clone();
         if verifier.signers().learn_orphaned(&view, &publisher.identity.current().trust(), UnixTime::now()) {
-            verifier.forget();
+            verifier.clear_cache();
         }
         let orphaned = verifier.signers().orphaned(&view, &own);
         drop(view);
@@ -344,7 +351,7 @@ pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
     let mut published = None;
     let mut was_closed = true;
     loop {
-        let Standing { enforced, closed } = policy_status.borrow_and_update().clone();
+        let EnforcementStatus { enforced, closed } = policy_status.borrow_and_update().clone();
         // Peers send the document to a node until its record has a policy, so a node that has lacked the policy publishes it.
         if enforced != published && (was_closed || is_coordinator) {
             published.clone_from(&enforced);

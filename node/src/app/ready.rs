@@ -2,7 +2,7 @@
 
 use p2p_cluster::{
     gossip::Gossip,
-    policy::{PolicyStore, Wait},
+    policy::{PolicyStore, PolicyWait},
 };
 use p2p_gossip::{engine::View, relay};
 use p2p_proxy::{registry::Registry, upstream::Upstreams};
@@ -22,7 +22,7 @@ pub(super) async fn upstreams(upstreams: &Upstreams) {
 }
 
 /// Waits for the cluster's routes and its current policy, and for a relay if the node needs one.
-pub(super) async fn cluster(gossip: &Gossip, registry: &Registry, policy: &PolicyStore, wait: Wait) {
+pub(super) async fn cluster(gossip: &Gossip, registry: &Registry, policy: &PolicyStore, wait: PolicyWait) {
     let has_met_member = || current_view(gossip).members.len() > 1;
     until(CLUSTER_TIMEOUT, || has_met_member() || expects_no_member(gossip, registry, wait)).await;
     if !has_met_member() {
@@ -42,12 +42,12 @@ fn current_view(gossip: &Gossip) -> Arc<View> {
 
 /// Whether the node need not expect to meet a member. `wait`, which also governs the wait for a policy, tells whether the node
 /// has a cluster to dial.
-fn expects_no_member(gossip: &Gossip, registry: &Registry, wait: Wait) -> bool {
+fn expects_no_member(gossip: &Gossip, registry: &Registry, wait: PolicyWait) -> bool {
     match wait {
         // The node has nobody to dial, but outbound-only members would dial it. So it expects a member if other nodes have
         // provided services before.
-        Wait::No => !registry.remembers_providers(),
-        Wait::ForSeeds | Wait::ForMember => gossip.policy().borrow().seeds_failed,
+        PolicyWait::No => !registry.remembers_providers(),
+        PolicyWait::ForSeeds | PolicyWait::ForMember => gossip.policy().borrow().seeds_failed,
     }
 }
 
@@ -59,11 +59,11 @@ fn has_routes(gossip: &Gossip, registry: &Registry) -> bool {
 /// Whether the enforced policy is at least as new as the version that gossip stores, and as every version that a member
 /// announces.
 fn enforces_newest_policy(gossip: &Gossip, policy: &PolicyStore) -> bool {
-    let stored = gossip.policy().borrow().held.current.as_ref().map(|revision| revision.stamp.version);
+    let stored = gossip.policy().borrow().versions.current.as_ref().map(|revision| revision.stamp.version);
     let view = current_view(gossip);
     let stamps = view.members.values().filter_map(|member| member.records.node.policy.as_ref());
     let announced = stamps.map(|stamp| stamp.version).max();
-    let enforced = policy.standing().borrow().enforced.as_ref().map(|stamp| stamp.version);
+    let enforced = policy.enforcement_status().borrow().enforced.as_ref().map(|stamp| stamp.version);
     enforced >= stored && enforced >= announced
 }
 

@@ -14,10 +14,10 @@ use super::{
 };
 use crate::{
     local_node::LocalNode,
-    server::{Server, Stack, listener::Bound, resume::handover::Sockets},
+    server::{Server, Stack, listener::BoundListeners, resume::handover::ParkedSockets},
 };
 use p2p_auth::Auth;
-use p2p_cluster::policy::Standing;
+use p2p_cluster::policy::EnforcementStatus;
 use p2p_config::{Config, ConfigErrors, ReloadReport, TakesEffect};
 use p2p_identity::{IdentityError, Reloaded};
 use p2p_proxy::{
@@ -183,7 +183,7 @@ impl LiveConfig {
     }
 
     /// Applies the first configuration. Its listeners accept once the caller opens them.
-    pub(super) async fn start(&self, mut prepared: Prepared) -> Result<Bound, JoinError> {
+    pub(super) async fn start(&self, mut prepared: Prepared) -> Result<BoundListeners, JoinError> {
         let log = self.open_log(&mut prepared).await?;
         let listeners = self.bind(&mut prepared);
         self.parts.listeners.never_dial(&self.config(), &listeners);
@@ -193,7 +193,7 @@ impl LiveConfig {
     }
 
     /// Opens the node's `own` listeners and the current policy's listeners, and resumes the `parked` connections.
-    pub(super) async fn open(&self, own: Bound, parked: Sockets) {
+    pub(super) async fn open(&self, own: BoundListeners, parked: ParkedSockets) {
         let Reloadable { listeners, server, .. } = &self.parts;
         listeners.read_policy();
         listeners.open_with(&self.config(), own, |all| server.open(all, parked));
@@ -203,7 +203,7 @@ impl LiveConfig {
 
     /// Opens and closes listeners as the policy changes, retries the listeners that are not open, and repairs the host, until
     /// [`Self::begin_stop`].
-    pub(super) async fn follow_policy(self, mut policy_status: watch::Receiver<Standing>) {
+    pub(super) async fn follow_policy(self, mut policy_status: watch::Receiver<EnforcementStatus>) {
         let listeners = &self.parts.listeners;
         // A reload may give a listener a problem.
         let mut reloaded = self.config.subscribe();
@@ -317,7 +317,7 @@ impl LiveConfig {
         let Reloadable { auth, upstreams, .. } = &self.parts;
         let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
         let mut warnings = upstreams.warnings_of(&prepared.definitions());
-        warnings.extend(prepared.config.warnings_of_callers(&policy));
+        warnings.extend(prepared.config.caller_warnings(&policy));
         warnings
     }
 
@@ -385,7 +385,7 @@ impl LiveConfig {
     }
 
     /// Binds the listeners; failures become issues of `prepared`.
-    fn bind(&self, prepared: &mut Prepared) -> Bound {
+    fn bind(&self, prepared: &mut Prepared) -> BoundListeners {
         let (bound, failed) = self.parts.server.listeners().bind(&prepared.config.listeners);
         for (address, error) in &failed {
             prepared.issues.push(Issue::listener(&prepared.config, *address, error));
@@ -396,7 +396,7 @@ impl LiveConfig {
     /// Applies `prepared` to every part, with the access log if it was opened. Returns whether the services have changed.
     async fn apply(&self, prepared: &Prepared, log: Option<AccessLog>) -> bool {
         let mut config = self.config();
-        config.take_over(prepared.config.clone());
+        config.apply_reloadable(prepared.config.clone());
         let before = self.config.send_replace(config.clone());
         super::buffers::resize(&config);
         let parts = &self.parts;
@@ -411,7 +411,7 @@ impl LiveConfig {
         };
         parts.publisher.keeps_name.send_replace(keeps_name);
         parts.limits.reconfigure(&config);
-        parts.server.limit_to((&config).into());
+        parts.server.set_limits((&config).into());
         parts.stack.gateway().require_auth_for_metrics(config.metrics_require_auth);
         parts.stack.gateway().scrapers.set(config.metrics_users.clone());
         parts.stack.set_timeouts(config.rpc_default_timeout, config.rpc_stream_idle_timeout);

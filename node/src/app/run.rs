@@ -50,7 +50,7 @@ type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, Servic
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCode {
     fdstore::inherit();
-    p2p_persist::owner::follow_directories();
+    p2p_persist::owner::enable_if_root();
     raise_open_files_limit();
     let parked = handover::inherit();
     let config = match file.load() {

@@ -19,8 +19,8 @@ use crate::{
     local_node::LocalNode,
     rpc::system::NodeFacts,
     server::{
-        CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::Bound, resume::handover::Sockets,
-        stack::StackSetup,
+        CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::BoundListeners,
+        resume::handover::ParkedSockets, stack::StackSetup,
     },
 };
 use arc_swap::ArcSwap;
@@ -33,18 +33,18 @@ use p2p_auth::{
 };
 use p2p_cluster::{
     enrol::{
-        CaMetrics, CaRenewer, Enrolment, IssuePolicy, Issuing, JoinSource, RenewalMetrics, Renewer, Rotation,
-        RotationFile, TokenStore,
+        CaMetrics, CaRenewer, Enrolment, EnrolmentSetup, IssuePolicy, JoinSource, RenewalMetrics, Renewer,
+        Rotation, RotationFile, TokenStore,
     },
     gossip,
-    gossip::{Gossip, GossipSetup, Memory, Revoke, Revoking},
-    policy::{Enforcer, PolicyFile, PolicyStore, Wait},
+    gossip::{Gossip, GossipSetup, MemberSaver, RevocationSetup, RevokeRequest},
+    policy::{Enforcer, PolicyFile, PolicyStore, PolicyWait},
 };
-use p2p_config::{Config, ReloadSource, Running, SeedAddress, advertise};
+use p2p_config::{Config, ReloadSource, RunningConfig, SeedAddress, advertise};
 use p2p_gossip::{engine::IntervalSettings, membership::Life};
 use p2p_identity::{Anchors, AnchorsFile, IdentityFiles, IdentityStore, UnixTime, configured};
 use p2p_peer::PeerPool;
-use p2p_persist::{GossipFile, StateDirectory, Writes, marks};
+use p2p_persist::{GossipFile, StateDirectory, WriteMetrics, marks};
 use p2p_proxy::{
     insight::Insight,
     limit::Limits,
@@ -128,7 +128,7 @@ pub(super) struct StartingNode {
     /// The errors of the parts that the node runs without.
     unavailable: watch::Sender<Vec<String>>,
     /// The listeners of the cluster's policy.
-    declared: watch::Sender<Vec<p2p_config::declared::Declared>>,
+    declared: watch::Sender<Vec<p2p_config::declared::DeclaredListener>>,
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
     host_problems: watch::Sender<p2p_config::HostProblems>,
@@ -158,13 +158,13 @@ pub(super) struct Membership {
     file: Arc<GossipFile>,
     pub(super) writer_ended: WriterEnd,
     pub(super) policy: Arc<PolicyStore>,
-    pub(super) wait: Wait,
+    pub(super) wait: PolicyWait,
 }
 
 impl Membership {
     /// Whether the node knows a seed or a member to dial.
     pub(super) fn has_cluster(&self) -> bool {
-        !matches!(self.wait, Wait::No)
+        !matches!(self.wait, PolicyWait::No)
     }
 }
 
@@ -176,7 +176,7 @@ impl StartingNode {
         ports: &Ports,
         tokens: &mut TokenStore,
         anchors: AnchorsFile,
-        writes: &Writes,
+        writes: &WriteMetrics,
     ) -> Result<Self, StartError> {
         if config.outbound_only {
             p2p_transport::connect::allow_proxy();
@@ -202,7 +202,7 @@ impl StartingNode {
             revocations,
             id: current_identity.spiffe().clone(),
             cluster: current_identity.cluster_id().clone(),
-            is_standalone: current_identity.stands_alone() || !config.https_enabled,
+            is_standalone: current_identity.is_standalone() || !config.https_enabled,
             join_seeds: tokens.coordinators(),
             listening: ports.listening,
             advertised: advertise::addresses(&config, ports.listening).await,
@@ -284,11 +284,11 @@ impl StartingNode {
         let file = Arc::new(file);
         let knows_members = !file.members().is_empty();
         let wait = if self.is_standalone || (self.seeds().is_empty() && !knows_members) {
-            Wait::No
+            PolicyWait::No
         } else if !self.join_seeds.is_empty() && !knows_members {
-            Wait::ForMember
+            PolicyWait::ForMember
         } else {
-            Wait::ForSeeds
+            PolicyWait::ForSeeds
         };
         let own = Life {
             node: self.id.name.clone(),
@@ -316,10 +316,10 @@ impl StartingNode {
             links_max: config.peer_connections_max.get() as usize,
             may_have_peers: !self.is_standalone,
             file: file.clone(),
-            revoking: Revoking {
+            revoking: RevocationSetup {
                 table: self.revocations.clone(),
                 writer,
-                kept: stored_revocations,
+                stored: stored_revocations,
                 autosave: config.state_autosave_interval,
             },
         };
@@ -339,10 +339,10 @@ impl StartingNode {
         let revoker = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
         let hand_over = move |node: &NodeId, held_since: u64| {
-            let revoked = revoker.revoke(Revoke::HandOver { node: node.clone(), held_since });
+            let revoked = revoker.revoke(RevokeRequest::HandOver { node: node.clone(), held_since });
             runtime.block_on(revoked).map(drop)
         };
-        let issuing = Issuing {
+        let issuing = EnrolmentSetup {
             identity: identity.clone(),
             store: tokens,
             view: gossip.view(),
@@ -356,7 +356,7 @@ impl StartingNode {
         };
         let enrolment = Enrolment::new(issuing, metrics);
         enrolment.set_coordinator_ca_ttl(config.coordinator_ca_ttl);
-        enrolment.follow(gossip.clone(), membership.has_cluster());
+        enrolment.start_replication(gossip.clone(), membership.has_cluster());
         enrolment
     }
 
@@ -424,7 +424,7 @@ impl StartingNode {
             insight,
             tracer,
             shutdown: self.shutdown.clone(),
-            running: Running::new(self.current_config.subscribe(), reload_source)
+            running: RunningConfig::new(self.current_config.subscribe(), reload_source)
                 .with_unavailable(self.unavailable.subscribe())
                 .with_declared(self.declared.subscribe(), self.declared_version.subscribe())
                 .with_host_problems(self.host_problems.subscribe()),
@@ -477,7 +477,7 @@ impl StartingNode {
         membership: Membership,
         prepared: Prepared,
         taken_ports: TakenPorts,
-    ) -> Result<(Node, Bound), StartError> {
+    ) -> Result<(Node, BoundListeners), StartError> {
         let Self { config, identity, anchors, metrics, .. } = self;
         let server = Server::new(
             ports.threads,
@@ -488,7 +488,7 @@ impl StartingNode {
             parts.local.gossip.view(),
             metrics,
         );
-        let policy_status = membership.policy.standing();
+        let policy_status = membership.policy.enforcement_status();
         let publisher =
             Publisher::new(config, identity, anchors, &parts, &self.advertised, policy_status, metrics);
         if config.outbound_only {
@@ -536,7 +536,7 @@ impl StartingNode {
             None
         } else {
             let memory =
-                Memory::new(membership.file.clone(), self.id.name.clone(), parts.local.gossip.view());
+                MemberSaver::new(membership.file.clone(), self.id.name.clone(), parts.local.gossip.view());
             Some(memory.with_lan(self.pool.relays().on_lan()))
         };
         let handles = NodeHandles {
@@ -554,7 +554,12 @@ impl StartingNode {
     }
 
     /// Waits for the policy and the routes, and then opens the listeners.
-    pub(super) async fn serve_clients(self, node: &mut Node, listeners: Bound, parked: Sockets) {
+    pub(super) async fn serve_clients(
+        self,
+        node: &mut Node,
+        listeners: BoundListeners,
+        parked: ParkedSockets,
+    ) {
         if !self.is_standalone {
             node.stay_reachable(self.config);
         }

@@ -11,7 +11,7 @@ use p2p_cluster::{
 };
 use p2p_config::{Config, SeedAddress};
 use p2p_identity::{AnchorsFile, IdentityFiles, start_mark};
-use p2p_persist::{GossipFile, PersistError, StateDirectory, Writes};
+use p2p_persist::{GossipFile, PersistError, StateDirectory, WriteMetrics};
 use p2p_proxy::{registry::KnownServices, upstream::ServiceFile};
 
 /// The state that start-up reads, and the files that store it.
@@ -28,7 +28,7 @@ pub(super) struct StoredState {
     pub(super) known_services: KnownServices,
     pub(super) policy: PolicyFile,
     pub(super) taken_ports: TakenPorts,
-    pub(super) writes: Writes,
+    pub(super) writes: WriteMetrics,
 }
 
 /// Opens the state directory and reads its contents. Blocks.

@@ -9,14 +9,14 @@ use crate::server::{
     stop::{
         drain::{STREAM_GRACE, TUNNEL_FLUSH},
         in_flight::POLL_INTERVAL,
-        wait::{Direction, LEAVE_MIN, Step},
+        wait::{Direction, LEAVE_MIN, StopStep},
     },
 };
 use futures_util::future::{join, join_all, join3};
 use p2p_peer::PeerPool;
 use p2p_persist::marks;
 use p2p_proto::v1::{AwaitCallsRequest, tunnel_end_service_client::TunnelEndServiceClient};
-use p2p_transport::{liveness::beside, shutdown::Phase};
+use p2p_transport::{liveness::with_background, shutdown::Phase};
 use p2p_types::NodeId;
 use std::{
     net::SocketAddr,
@@ -41,14 +41,14 @@ const _: () = assert!(DETACHING.as_millis() == p2p_gossip::relay::RELEASE_MARGIN
 
 /// The longest time from the announcement that a node is leaving to its exit.
 fn longest_exit(grace: Duration) -> Duration {
-    let leave = Step::Leave(Direction::Inbound).timeout(grace).saturating_add(LEAVE_MIN);
-    let cut_over = Step::CutOver.timeout(grace).saturating_add(FAREWELL + DETACHING);
+    let leave = StopStep::Leave(Direction::Inbound).timeout(grace).saturating_add(LEAVE_MIN);
+    let cut_over = StopStep::CutOver.timeout(grace).saturating_add(FAREWELL + DETACHING);
     leave.saturating_add(cut_over)
 }
 
 /// The longest time that a stop takes.
 pub(super) fn longest(grace: Duration) -> Duration {
-    Step::Finish.timeout(grace).saturating_add(longest_exit(grace))
+    StopStep::Finish.timeout(grace).saturating_add(longest_exit(grace))
 }
 
 /// The stop of one node.
@@ -102,7 +102,7 @@ impl<'a> Stop<'a> {
     async fn finish(&self) {
         if self.may_carry_calls() {
             self.node.publisher.announce(Departure::Stopping).await;
-            timeout(self.grace, self.await_own_and_relayed_calls(Step::Finish)).await.ok();
+            timeout(self.grace, self.await_own_and_relayed_calls(StopStep::Finish)).await.ok();
         }
     }
 
@@ -184,7 +184,7 @@ impl Stop<'_> {
 
     /// Waits until an announcement has spread, the inbound calls have ended, and nobody needs the listeners.
     async fn await_users_of_listeners(&self, started: Instant) {
-        let step = Step::Leave(Direction::Inbound);
+        let step = StopStep::Leave(Direction::Inbound);
         sleep(LEAVE_MIN).await;
         self.await_own_calls(step, started).await;
         let time_left = step.timeout(self.grace).saturating_sub(started.elapsed());
@@ -194,7 +194,8 @@ impl Stop<'_> {
     /// Whether no call is waiting for its provider or relay, and no client may be about to reuse its connection. Waiting calls
     /// matter because a node that has left gossip would not hear that their provider or relay is back.
     fn are_listeners_unused(&self) -> bool {
-        let holds_calls = self.node.parts.registry.holds_calls() || self.pool.holds_calls();
+        let holds_calls =
+            self.node.parts.registry.has_waiting_calls() || self.pool.has_calls_awaiting_relay();
         !holds_calls && !self.node.server.expects_requests(KEEP_ALIVE_DELAY)
     }
 
@@ -210,7 +211,7 @@ impl Stop<'_> {
     async fn await_drained_calls(&self, directions: &[Direction], started: Instant) {
         sleep(POLL_INTERVAL).await;
         for direction in directions {
-            self.await_own_calls(Step::Leave(*direction), started).await;
+            self.await_own_calls(StopStep::Leave(*direction), started).await;
         }
     }
 
@@ -254,14 +255,14 @@ impl Stop<'_> {
             self.pool.release_own_tunnels();
         };
         // Only `closed` ends the wait; `release` runs in the background until then.
-        beside(release, closed).await;
+        with_background(release, closed).await;
     }
 
     /// Waits until the open calls have had their time and the TCP connections have detached, and logs that the rest is cut.
     async fn give_up_on_calls(&self, ends: Option<TunnelEnds>, started: Instant) {
         let calls = timeout(self.grace, self.only_expired_calls_remain());
         let (in_time, (), ()) = join3(calls, self.detach(started), self.release_tunnels(ends, started)).await;
-        if in_time.is_err() || self.node.server.in_flight().has_call_of(self.grace) {
+        if in_time.is_err() || self.node.server.in_flight().has_call_older_than(self.grace) {
             tracing::warn!(
                 grace_seconds = self.grace.as_secs(),
                 "calls in flight did not finish; ending them"
@@ -277,12 +278,12 @@ impl Stop<'_> {
     async fn only_expired_calls_remain(&self) {
         let started = Instant::now();
         let (outcome, ()) =
-            tokio::join!(self.await_own_and_relayed_calls(Step::CutOver), sleep(STREAM_GRACE));
+            tokio::join!(self.await_own_and_relayed_calls(StopStep::CutOver), sleep(STREAM_GRACE));
         if outcome != WaitOutcome::SomeExpired {
             return std::future::pending().await;
         }
         // More calls may have arrived meanwhile.
-        self.await_own_calls(Step::CutOver, started).await;
+        self.await_own_calls(StopStep::CutOver, started).await;
         sleep(TUNNEL_FLUSH).await;
     }
 
@@ -311,7 +312,7 @@ impl Stop<'_> {
     /// Waits for this node's calls, including those that were on their way when it sent the GOAWAY.
     async fn await_last_request(&self, started: Instant) {
         sleep(ARRIVALS_AFTER_GOAWAY).await;
-        self.await_own_calls(Step::CutOver, started).await;
+        self.await_own_calls(StopStep::CutOver, started).await;
     }
 
     /// Sends the last spans, within what is left of the grace.
@@ -342,13 +343,13 @@ impl Stop<'_> {
     }
 
     /// Waits until the calls of this node that `step` awaits have ended or expired.
-    async fn await_own_calls(&self, step: Step, started: Instant) -> WaitOutcome {
+    async fn await_own_calls(&self, step: StopStep, started: Instant) -> WaitOutcome {
         let has_expired = self.node.server.in_flight().wait(step, started, self.grace).await;
         if has_expired { WaitOutcome::SomeExpired } else { WaitOutcome::AllEnded }
     }
 
     /// Waits for this node's calls, and for the calls at the ends of its tunnels, since a relay cannot see into them.
-    async fn await_own_and_relayed_calls(&self, step: Step) -> WaitOutcome {
+    async fn await_own_and_relayed_calls(&self, step: StopStep) -> WaitOutcome {
         let ends = self.pool.tunnel_ends();
         let (own, relayed) = tokio::join!(
             self.await_own_calls(step, Instant::now()),
@@ -364,13 +365,13 @@ impl Stop<'_> {
     }
 
     /// Asks the `end` of a tunnel to respond when its calls have ended or expired.
-    async fn await_calls_at(&self, end: &NodeId, step: Step) -> WaitOutcome {
+    async fn await_calls_at(&self, end: &NodeId, step: StopStep) -> WaitOutcome {
         let Some(address) = self.address_of(end) else { return WaitOutcome::Unknown };
         let Ok(connection) = self.pool.get(end, address).await else { return WaitOutcome::Unknown };
         let Ok(grace_ms) = self.grace.as_millis().try_into() else { return WaitOutcome::Unknown };
         let mut request = tonic::Request::new(AwaitCallsRequest::default());
         request.get_mut().grace_ms = grace_ms;
-        request.get_mut().cutting_over = step == Step::CutOver;
+        request.get_mut().cutting_over = step == StopStep::CutOver;
         request.set_timeout(longest(self.grace));
         let response = TunnelEndServiceClient::new(connection.channel()).await_calls(request).await;
         match response {

@@ -37,11 +37,11 @@ pub(super) async fn keep_heap_small(call_threads: Vec<Handle>) {
 /// thread's buffers may fill as fast as another's empty.
 async fn much_may_be_free(budget: &Budget) {
     let resident_before = resident_bytes();
-    let buffered_before = budget.held();
+    let buffered_before = budget.buffered();
     loop {
         budget.changed_under_load().await;
         sleep(DELAY).await;
-        let fallen = buffered_before.saturating_sub(budget.held());
+        let fallen = buffered_before.saturating_sub(budget.buffered());
         let grown = resident_bytes().saturating_sub(resident_before);
         if fallen + grown > budget.size() / 4 {
             return;

@@ -81,7 +81,7 @@ pub(super) async fn watch_files(publisher: Arc<Publisher>) {
         tokio::time::sleep(FILE_CHECK_INTERVAL).await;
         // The check runs on another thread, so `watch` moves there and comes back with the result.
         let check_files = move |store: &IdentityStore| {
-            let reload_result = watch.look(store, UnixTime::now());
+            let reload_result = watch.reload_if_changed(store, UnixTime::now());
             (watch, reload_result)
         };
         let reload_result;
@@ -166,7 +166,7 @@ pub(super) async fn renew(
             wait_for(
                 &publisher,
                 &current,
-                schedule::left(current.renewal_time(), now).min(RENEWAL_CHECK_INTERVAL),
+                schedule::time_left(current.renewal_time(), now).min(RENEWAL_CHECK_INTERVAL),
             )
             .await;
             continue;
@@ -187,7 +187,7 @@ pub(super) async fn renew(
         if let RenewalError::Renew(error) = &failure {
             enrolment.record_own_failure(error);
         }
-        let time_left = schedule::left(current.not_after(), UnixTime::now());
+        let time_left = schedule::time_left(current.not_after(), UnixTime::now());
         let delay = delay_after_failure(&cause, time_left, &mut backoff);
         tracing::warn!(
             error = %failure, seconds_left = time_left.as_secs(), pause_seconds = delay.as_secs(),
@@ -200,7 +200,8 @@ pub(super) async fn renew(
 /// Whether one of the first attempts in a rotation has got a certificate of the old root. That is not reported: a coordinator
 /// that joined issues below the old root for a moment, until its own CA is reissued.
 fn is_early_in_rotation(failure: &RenewalError, cause: &RenewalCause, backoff: Duration) -> bool {
-    let is_no_gain = matches!(failure, RenewalError::Renew(RenewError::Files(EnrolledError::NoGain(_))));
+    let is_no_gain =
+        matches!(failure, RenewalError::Renew(RenewError::Files(EnrolledError::NoImprovement(_))));
     is_no_gain && matches!(cause, RenewalCause::NewRoot(_)) && backoff < REISSUE_DELAY
 }
 
@@ -231,7 +232,7 @@ async fn wait_for(publisher: &Publisher, current: &Arc<NodeIdentity>, delay: Dur
             () = tokio::time::sleep(RENEWAL_CHECK_INTERVAL) => {}
         }
         if !Arc::ptr_eq(&publisher.identity.current(), current)
-            || !current.certificate().is_in_time(UnixTime::now())
+            || !current.certificate().is_valid_at(UnixTime::now())
         {
             return;
         }
@@ -244,8 +245,8 @@ async fn renew_once(
     renewer: &Renewer,
     bundle: Option<Bundle>,
 ) -> Result<&'static str, RenewalError> {
-    let renewal = renewer.ask().await?;
-    let method = renewal.how;
+    let renewal = renewer.request().await?;
+    let method = renewal.kind;
     let replace = move |store: &IdentityStore| -> Result<Reloaded, RenewalError> {
         let files = store.files();
         let now = UnixTime::now();

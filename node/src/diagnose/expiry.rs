@@ -18,13 +18,13 @@ pub fn is_long_lived(lifetime: &Range<i64>) -> bool {
 }
 
 /// Whether `end` is at most `within` after `now`.
-pub fn soon(end: &Timestamp, within: Duration, now: i64) -> bool {
+pub fn expires_within(end: &Timestamp, within: Duration, now: i64) -> bool {
     let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
     end.seconds <= now.saturating_add(within)
 }
 
 /// Says when `subject` expires, or has expired.
-pub fn ends(subject: &str, end: &Timestamp, now: i64) -> String {
+pub fn describe_expiry(subject: &str, end: &Timestamp, now: i64) -> String {
     let verb = if end.seconds > now { "expires" } else { "expired" };
     format!("{subject} {verb} {} ({end})", relative(Some(end), now))
 }
@@ -37,12 +37,12 @@ pub fn of_nodes(nodes: &[NodeInfo], within: Duration, now: i64) -> Vec<Finding> 
             continue;
         }
         if let Some(end) = &node.cert_expires_at
-            && soon(end, within, now)
+            && expires_within(end, within, now)
         {
             findings.push(Finding {
                 check: CHECK.into(),
                 subject: node.node_id.clone(),
-                what: ends("its certificate", end, now),
+                what: describe_expiry("its certificate", end, now),
                 why: "other nodes reject an expired certificate, so the node can neither serve nor make calls. Nodes renew after \
                       two thirds of a certificate's lifetime; if this one is late, its log says why"
                     .into(),

@@ -1,19 +1,21 @@
 //! Join tokens that a group of hosts depends on, and that end without a successor.
 
-use super::expiry::{ends, is_long_lived, soon};
+use super::expiry::{describe_expiry, expires_within, is_long_lived};
 use p2p_policy::NameGlob;
 use p2p_proto::v1::{Finding, JoinTokenInfo, JoinTokenState};
 use p2p_types::advice::quoted;
 use std::time::Duration;
 
 /// Reports the `tokens` for future hosts that expire within the given time, and have no successor.
-pub fn ending(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Finding> {
+pub fn expiring(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Finding> {
     let for_future_hosts: Vec<&JoinTokenInfo> =
         tokens.iter().filter(|token| is_for_future_hosts(token)).collect();
     let mut findings = Vec::new();
     for token in &for_future_hosts {
         let Some(end) = &token.expires_at else { continue };
-        if !soon(end, within, now) || for_future_hosts.iter().any(|other| is_successor(other, token)) {
+        if !expires_within(end, within, now)
+            || for_future_hosts.iter().any(|other| is_successor(other, token))
+        {
             continue;
         }
         let hosts = if token.node_id.is_empty() { "any host" } else { &token.node_id };
@@ -25,7 +27,7 @@ pub fn ending(tokens: &[JoinTokenInfo], within: Duration, now: i64) -> Vec<Findi
         findings.push(Finding {
             check: "join_token_expiry".into(),
             subject: format!("join token {}", token.id),
-            what: ends(
+            what: describe_expiry(
                 &format!("this token for {hosts}, with {} of {} uses left,", token.uses_left, token.uses),
                 end,
                 now,
@@ -113,7 +115,7 @@ mod tests {
     }
 
     fn count(tokens: &[JoinTokenInfo]) -> usize {
-        ending(tokens, Duration::from_hours(14 * 24), 0).len()
+        expiring(tokens, Duration::from_hours(14 * 24), 0).len()
     }
 
     #[test]
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_successor_of_a_token_for_any_host_gets_a_pattern() {
-        let fix = &ending(&[token("", 30, 2)], Duration::from_hours(14 * 24), 0)[0].fix;
+        let fix = &expiring(&[token("", 30, 2)], Duration::from_hours(14 * 24), 0)[0].fix;
         assert!(fix.contains(" --node PATTERN`") && fix.contains("ephemeral"), "{fix}");
     }
 

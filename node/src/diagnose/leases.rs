@@ -1,6 +1,6 @@
 //! Registrations whose lease is running out.
 
-use super::cluster::Kind;
+use super::cluster::FindingKind;
 use p2p_proto::v1::{Finding, ServiceState, UpstreamInfo};
 use p2p_types::{advice::quoted, unix::relative};
 
@@ -11,8 +11,8 @@ const NOTICE_SECONDS: i64 = 7 * 86_400;
 pub fn add(lease: Finding, findings: &mut Vec<Finding>) {
     let is_outage = |finding: &Finding| {
         matches!(
-            Kind::named(&finding.check),
-            Some(Kind::NoProvider | Kind::ServiceFailing | Kind::InstanceFailing)
+            FindingKind::named(&finding.check),
+            Some(FindingKind::NoProvider | FindingKind::ServiceFailing | FindingKind::InstanceFailing)
         )
     };
     match findings.iter_mut().find(|finding| finding.subject == lease.subject && is_outage(finding)) {
@@ -27,7 +27,7 @@ pub fn add(lease: Finding, findings: &mut Vec<Finding>) {
 }
 
 /// Reports an unhealthy `upstream` whose lease is not renewed, and ends within `NOTICE_SECONDS`.
-pub fn ending(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
+pub fn expiring(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding> {
     let UpstreamInfo { name, instance, url, problem, .. } = upstream;
     let end = upstream.lease_expires_at?;
     if upstream.healthy || upstream.lease_renewed || end.seconds.saturating_sub(now) > NOTICE_SECONDS {

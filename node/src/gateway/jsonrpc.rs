@@ -12,9 +12,9 @@ use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use p2p_auth::{Caller, TARGET_NODE};
 use p2p_proxy::{
-    limit::{RateClass, Slot, Weight},
+    limit::{CallClass, RateClass, Slot},
     registry::Method,
-    router::{Inherited, ResponseLimit, within},
+    router::{InheritedContext, ResponseLimit, with_deadline},
 };
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{MethodPath, NodeId};
@@ -78,7 +78,7 @@ pub(super) async fn respond_to_request(
     let headers = request.headers().clone();
     let timeout = generic.router.own_timeout();
     let deadline = Instant::from(caller.arrived).checked_add(timeout);
-    let body = within(deadline, read_body(request.body_mut(), max_message_bytes)).await;
+    let body = with_deadline(deadline, read_body(request.body_mut(), max_message_bytes)).await;
     let text = body.map_err(|_late| {
         let message = format!(
             "the request body did not arrive within {} s (rpc_default_timeout)",
@@ -190,7 +190,7 @@ impl Batch<'_> {
     /// Charges the caller for one more call, and takes a slot for it. A refusal carries the delay before a retry.
     fn admit_call(&self) -> Result<Slot, Fault> {
         self.generic.limits.charge_caller(RateClass::Rpc, CALL, self.caller)?;
-        self.generic.limits.enter(Weight::Client, RateClass::Rpc, self.caller)
+        self.generic.limits.enter(CallClass::Client, RateClass::Rpc, self.caller)
     }
 
     /// Runs a call, and returns its response. `admission` is the call's slot, `None` if the request's slot covers the call, or
@@ -238,7 +238,7 @@ impl Batch<'_> {
         let request = GenericRequest {
             message: Message::Json(self.request_json(call, &method, &path).await.to_owned()),
             node: self.target_node()?,
-            inherited: Inherited::of(self.headers).with_metadata(super::metadata::of(self.headers)),
+            inherited: InheritedContext::of(self.headers).with_metadata(super::metadata::of(self.headers)),
             limit: self.limit,
         };
         match self.generic.call(outer, &method, request).await?.result {
@@ -358,7 +358,7 @@ fn from_fault(fault: &Fault) -> ErrorObject {
         | Reason::NotAcceptable
         | Reason::ShuttingDown => SERVER_ERROR - i64::from(i32::from(row.code)),
     };
-    let mut data = json!({"reason": row.word, "grpc_code": i32::from(row.code)});
+    let mut data = json!({"reason": row.label, "grpc_code": i32::from(row.code)});
     if let Some(metadata) = &fault.metadata {
         let (key, value) = &**metadata;
         data[*key] = json!(value);

@@ -162,7 +162,7 @@ impl Gateway {
             }
             Endpoint::ClusterEvents => {
                 let query = events::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.list(rpc::events::kept(&self.local.gossip).await?);
+                let list = query.list(rpc::events::retained(&self.local.gossip).await?);
                 compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {

@@ -15,21 +15,21 @@ const END: &str = "# END p2p-host";
 /// One name of the block.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Entry {
+pub struct HostsEntry {
     /// The name of a listener.
     pub name: HostName,
     /// The address of that listener, or [`UNREACHABLE`].
     pub address: Ipv4Addr,
 }
 
-impl Entry {
+impl HostsEntry {
     /// Whether the block may have this address. Any other address could send a client's password to another host.
     pub fn has_valid_address(&self) -> bool {
         self.address == UNREACHABLE || host_name::is_in_range(self.address.into())
     }
 }
 
-/// Whether `line`, which is trimmed, has the form of an [`Entry`].
+/// Whether `line`, which is trimmed, has the form of a [`HostsEntry`].
 fn is_entry(line: &[u8]) -> bool {
     let Some((address, name)) = str::from_utf8(line).ok().and_then(|line| line.split_once(' ')) else {
         return false;
@@ -41,7 +41,7 @@ fn is_entry(line: &[u8]) -> bool {
 ///
 /// A new block comes first, where it needs no line break after the file's last line. Lines that somebody has added within the
 /// block are moved behind it.
-pub fn with_block(file: &[u8], entries: &[Entry]) -> Vec<u8> {
+pub fn with_block(file: &[u8], entries: &[HostsEntry]) -> Vec<u8> {
     let mut other_lines = Vec::with_capacity(file.len());
     let mut block_offset = None;
     let mut is_in_block = false;
@@ -61,7 +61,7 @@ pub fn with_block(file: &[u8], entries: &[Entry]) -> Vec<u8> {
     }
 
     let mut block = format!("{BEGIN}\n");
-    for Entry { name, address } in entries {
+    for HostsEntry { name, address } in entries {
         block.push_str(&format!("{address} {name}\n"));
         // gRPC's C library would ask DNS for the IPv6 address, and wait for the response.
         if name.is_for_grpc() {
@@ -76,7 +76,7 @@ pub fn with_block(file: &[u8], entries: &[Entry]) -> Vec<u8> {
 /// Checks that writing a block into `file` is stable, and can be undone. For the fuzz targets.
 pub fn fuzz(file: &[u8]) {
     let name: HostName = "db.p2p.internal".parse().expect("a valid name");
-    let entries = [Entry { address: name.address(), name }];
+    let entries = [HostsEntry { address: name.address(), name }];
     let written = with_block(file, &entries);
     assert_eq!(with_block(&written, &entries), written);
     assert_eq!(with_block(&written, &[]), with_block(file, &[]));
@@ -87,8 +87,8 @@ mod tests {
     use super::*;
     use proptest::{prelude::*, test_runner::RngSeed};
 
-    fn entry(name: &str) -> Entry {
-        Entry {
+    fn entry(name: &str) -> HostsEntry {
+        HostsEntry {
             name: format!("{name}.p2p.internal").parse().unwrap(),
             address: Ipv4Addr::new(127, 128, 0, 1),
         }

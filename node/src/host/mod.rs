@@ -24,7 +24,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Replaces the block in `/etc/hosts`. An empty list removes it.
-    WriteNames(Vec<hosts_file::Entry>),
+    WriteNames(Vec<hosts_file::HostsEntry>),
     /// Loads the table of [`syn_mark`].
     LoadTable,
 }

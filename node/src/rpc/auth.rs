@@ -6,7 +6,7 @@ use p2p_auth::{
     Auth, Caller, not_coordinator,
     token::{
         AccessToken, Delegation, IssueError, Issuer, MAX_MINTERS, NewAccessToken,
-        issuer::{DEFAULT_TTL, Issued},
+        issuer::{DEFAULT_TTL, IssuedToken},
     },
 };
 use p2p_identity::UnixTime;
@@ -131,14 +131,12 @@ impl AccessTokens {
     fn fault(&self, error: IssueError) -> Fault {
         let message = error.to_string();
         match error {
-            IssueError::NotHere(reason) => {
-                not_coordinator(&self.local.spiffe_id(), reason, &self.local.view())
-            }
+            IssueError::NoCa(reason) => not_coordinator(&self.local.spiffe_id(), reason, &self.local.view()),
             IssueError::Ttl | IssueError::CaEnds | IssueError::TooLarge(_) => {
                 Fault::new(Reason::InvalidArgument, message)
             }
             IssueError::Revoked { .. } => Fault::new(Reason::Precondition, message),
-            IssueError::Persist(_) | IssueError::Make(_) => Fault::internal(message),
+            IssueError::Persist(_) | IssueError::Signing(_) => Fault::internal(message),
         }
     }
 
@@ -188,7 +186,7 @@ fn limit_to_minter(minter_token: &AccessToken, new: &mut NewAccessToken, now: Un
             ),
         ));
     }
-    new.minters = minter_token.minters_below();
+    new.minters = minter_token.minters_for_child();
     if new.minters.len() > MAX_MINTERS {
         return Err(Fault::new(
             Reason::Denied,
@@ -206,7 +204,7 @@ fn globs(scope: &Scope) -> Vec<String> {
     scope.globs().iter().map(ToString::to_string).collect()
 }
 
-fn issued_info(new: &NewAccessToken, issued: Issued, may_issue: Vec<String>) -> AccessTokenInfo {
+fn issued_info(new: &NewAccessToken, issued: IssuedToken, may_issue: Vec<String>) -> AccessTokenInfo {
     AccessTokenInfo {
         jti: issued.jti,
         subject: new.subject.to_string(),

@@ -18,7 +18,7 @@ use p2p_proto::v1::{
 };
 use p2p_proxy::{
     registry::{Endpoint, Method},
-    router::{Inherited, JsonMethod, ResponseLimit, Router, Target, UnaryCall, within},
+    router::{InheritedContext, JsonMethod, ResponseLimit, Router, Target, UnaryCall, with_deadline},
 };
 use p2p_telemetry::code_label;
 use p2p_transport::error::{Fault, Reason};
@@ -95,7 +95,7 @@ struct Broadcast {
     /// When the nodes must have responded.
     deadline: Instant,
     nodes: u32,
-    inherited: Inherited,
+    inherited: InheritedContext,
     audit_note: Option<AuditNote>,
 }
 
@@ -143,7 +143,7 @@ pub(super) async fn broadcast(
         started,
         deadline: end.checked_sub(reserved).unwrap_or(end),
         nodes,
-        inherited: Inherited::of(&headers),
+        inherited: InheritedContext::of(&headers),
         audit_note: audit_event.as_ref().map(|audit_event| audit_event.note().clone()),
     };
     let (sender, receiver) = mpsc::channel(RESULTS_QUEUE);
@@ -153,12 +153,12 @@ pub(super) async fn broadcast(
         // The broadcast ends early if its reader is gone or too slow.
         tokio::select! {
             () = sender.closed() => {}
-            ended = within(Some(end), all) => {
+            ended = with_deadline(Some(end), all) => {
                 if ended.is_err() {
                     tracing::debug!(method = %broadcast.method.info.path, "the reader of a broadcast was too slow");
                 }
                 if let Some(audit_event) = &mut audit_event {
-                    audit_event.ended(code_label(ended.unwrap_or(Code::DeadlineExceeded)));
+                    audit_event.set_result(code_label(ended.unwrap_or(Code::DeadlineExceeded)));
                 }
             }
         }
@@ -256,7 +256,7 @@ impl Broadcast {
         if method.descriptor_digest == self.method.described().descriptor_digest {
             return Ok(None);
         }
-        within(Some(self.deadline), encode(&self.router, method, &self.payload)).await?.map(Some)
+        with_deadline(Some(self.deadline), encode(&self.router, method, &self.payload)).await?.map(Some)
     }
 
     /// Calls one provider. The outer error is a fault on the way, and the inner one is the provider's own status.
@@ -276,7 +276,7 @@ impl Broadcast {
             deadline: Some(self.deadline),
             limit: RESPONSE_LIMIT,
             inherited: &self.inherited,
-            note: self.audit_note.as_ref(),
+            audit_note: self.audit_note.as_ref(),
         };
         let response = match self.router.send(call, message).await?.result {
             Ok(response) => response,

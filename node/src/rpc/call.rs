@@ -10,7 +10,7 @@ use p2p_proto::v1::{
     BroadcastRequest, CallError, CallRequest, CallResponse, call_request::Payload,
     call_response::Result as CallResult, rpc_service_server::RpcService,
 };
-use p2p_proxy::router::Inherited;
+use p2p_proxy::router::InheritedContext;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::NodeId;
 use tonic::{Request, Response, Status};
@@ -55,7 +55,7 @@ impl CallService {
         let request = GenericRequest {
             message,
             node: chosen_node(&node)?,
-            inherited: Inherited::of(&headers),
+            inherited: InheritedContext::of(&headers),
             limit: generic.router.response_limit(),
         };
         let method = generic.resolve(outer, &path).await?;

@@ -4,7 +4,7 @@ use super::{audit_target, caller, calling_node};
 use p2p_auth::audit::AuditNote;
 use p2p_cluster::{
     enrol,
-    enrol::{Enrolment, NewToken, Refusal, Request as EnrolRequest, Rotation, rotation::Action},
+    enrol::{EnrolRefusal, Enrolment, NewToken, Request as EnrolRequest, Rotation, rotation::RotationAction},
     gossip::Gossip,
 };
 use p2p_identity::{Enrolled, PeerCertificate, TokenId};
@@ -154,20 +154,20 @@ impl EnrollmentService for Enrollment {
         audit_target(request.extensions(), || request.get_ref().action().as_str_name().to_owned());
         let message = request.into_inner();
         let action = match message.action() {
-            RotateCaAction::Unspecified | RotateCaAction::Look => Action::Look,
-            RotateCaAction::GoOn => Action::GoOn,
-            RotateCaAction::Begin => Action::Begin,
+            RotateCaAction::Unspecified | RotateCaAction::Look => RotationAction::Status,
+            RotateCaAction::GoOn => RotationAction::Resume,
+            RotateCaAction::Begin => RotationAction::Start,
         };
         let forced: Result<_, _> = message.force_nodes.iter().map(|node| node.parse()).collect();
         let forced: BTreeSet<NodeId> = forced.map_err(|error| invalid("force_nodes", error).to_status())?;
         match action {
-            Action::Begin => tracing::info!(by = %actor, ?forced, "asked to rotate the CA"),
+            RotationAction::Start => tracing::info!(by = %actor, ?forced, "asked to rotate the CA"),
             // Repeated until all members are ready.
-            Action::Look | Action::GoOn => {
+            RotationAction::Status | RotationAction::Resume => {
                 tracing::debug!(by = %actor, ?forced, "asked about the CA's rotation")
             }
         }
-        if action == Action::Begin && self.is_isolated_by_eviction().await {
+        if action == RotationAction::Start && self.is_isolated_by_eviction().await {
             let explanation = "this coordinator is evicted, so no member would learn the new root; restore the CA's \
                        backup on a fresh host, and give `p2pctl init --node` a new id";
             return Err(Fault::new(Reason::Precondition, explanation).to_status());
@@ -197,7 +197,7 @@ fn audit_note_of(extensions: &Extensions) -> Option<AuditNote> {
 
 /// Builds the response. `audit_note` records for the audit log whose certificate was issued, and on what `grounds`.
 fn respond(
-    result: Result<Enrolled, Refusal>,
+    result: Result<Enrolled, EnrolRefusal>,
     audit_note: Option<AuditNote>,
     grounds: Option<String>,
 ) -> Result<Response<EnrollResponse>, Status> {

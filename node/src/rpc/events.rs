@@ -28,7 +28,7 @@ pub(super) async fn why(local: &LocalNode, name: &str) -> Result<WhyResponse, Fa
     {
         return Ok(why_missing(&local.id, missing));
     }
-    let evidence = local.gossip.why(node.clone()).await;
+    let evidence = local.gossip.evidence(node.clone()).await;
     let view = local.view();
     let member = view.members.get(&node);
     let (state, since) = if let Some(member) = member {
@@ -91,7 +91,7 @@ fn why_missing(
 /// # Errors
 ///
 /// If the node is shutting down.
-pub(crate) async fn kept(gossip: &Gossip) -> Result<Vec<Evidence>, Fault> {
+pub(crate) async fn retained(gossip: &Gossip) -> Result<Vec<Evidence>, Fault> {
     let (past, _upcoming) = gossip.watch().await.ok_or_else(shutdown_fault)?;
     Ok(past.iter().map(|evidence| to_message(evidence)).collect())
 }
@@ -152,7 +152,7 @@ fn to_message(evidence: &engine::Evidence) -> Evidence {
         to: evidence.to.into(),
         kind: evidence.reason.as_str().to_owned(),
         reason,
-        by: evidence.reason.by().map(ToString::to_string).unwrap_or_default(),
+        by: evidence.reason.reporter().map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
             node: "w1".parse().expect("a node id"),
             from: Some(MemberState::Alive),
             to: MemberState::Suspect,
-            reason: p2p_gossip::membership::Reason::Rumour { by: "w2".parse().expect("a node id") },
+            reason: p2p_gossip::membership::Reason::Rumour { reporter: "w2".parse().expect("a node id") },
         })
     }
 

@@ -4,7 +4,7 @@ use super::coordinator_only;
 use crate::local_node::LocalNode;
 use p2p_cluster::{
     enrol::Enrolment,
-    gossip::{Gossip, Receipt, Revoke},
+    gossip::{Gossip, Receipt, RevokeRequest},
 };
 use p2p_gossip::engine::View;
 use p2p_identity::PeerCertificate;
@@ -137,8 +137,8 @@ async fn announce(
     let readmit = statement == Statement::Readmit;
     let before = gossip.bans().await?;
     let segments =
-        gossip.revoke_and_notify(Revoke::Node { node: node.clone(), readmit }, banned_with).await?;
-    let closed = gossip.closed_here().await?;
+        gossip.revoke_and_notify(RevokeRequest::Node { node: node.clone(), readmit }, banned_with).await?;
+    let closed = gossip.take_closed_connections().await?;
     let changes = gossip.bans().await?.changes(&before, node);
     if changes != BanChanges::default() {
         tracing::warn!(member = %node, ?changes, "the bans of other nodes have changed with this one's");

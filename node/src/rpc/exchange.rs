@@ -6,7 +6,7 @@ use p2p_auth::{
     exchange::{Claims, IdTokenVerifier, VerifyError, find_rule},
     token::{Delegation, NewAccessToken},
 };
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_identity::UnixTime;
 use p2p_proto::v1::{
     AccessTokenInfo, ExchangeTokenRequest, IssueTokenResponse,
@@ -22,7 +22,7 @@ use tonic::{Extensions, Request, Response, Status};
 pub(crate) struct TokenExchange {
     tokens: AccessTokens,
     limits: Arc<Limits>,
-    running: Running,
+    running: RunningConfig,
     verifier: IdTokenVerifier,
     refusal_log_throttle: Throttle,
 }
@@ -47,7 +47,7 @@ impl TokenExchangeService for TokenExchange {
 }
 
 impl TokenExchange {
-    pub(crate) fn new(tokens: AccessTokens, limits: Arc<Limits>, running: Running) -> Self {
+    pub(crate) fn new(tokens: AccessTokens, limits: Arc<Limits>, running: RunningConfig) -> Self {
         Self {
             tokens,
             limits,
@@ -80,7 +80,7 @@ impl TokenExchange {
     }
 
     async fn verify(&self, id_token: &str, address: IpAddr) -> Result<Claims, Fault> {
-        let rules = self.running.in_force().token_exchange;
+        let rules = self.running.current().token_exchange;
         let error = match self.verifier.verify(id_token, &rules).await {
             Ok(claims) => return Ok(claims),
             Err(error) => error,
@@ -115,7 +115,7 @@ impl TokenExchange {
     /// The access token that the rules give to the holder of `claims`. Reads the rules again, because a reload may
     /// have removed one while the issuer's keys were fetched.
     fn token_for(&self, claims: &Claims, audience: &str, address: IpAddr) -> Result<NewAccessToken, Fault> {
-        let rules = self.running.in_force().token_exchange;
+        let rules = self.running.current().token_exchange;
         let audience = if audience.is_empty() { None } else { Some(audience) };
         match find_rule(&rules, claims, audience) {
             Ok(rule) => Ok(NewAccessToken {

@@ -14,7 +14,7 @@ use p2p_auth::{
 use p2p_proxy::{
     limit::Limits,
     registry::{Method, Registry},
-    router::{Inherited, ResponseLimit, RouteSettings, Router, Target, UnaryCall},
+    router::{InheritedContext, ResponseLimit, RouteSettings, Router, Target, UnaryCall},
 };
 use p2p_telemetry::code_label;
 use p2p_transport::error::{Fault, Reason};
@@ -55,7 +55,7 @@ pub(crate) struct GenericRequest {
     pub message: Message,
     /// The only node that may serve the call; `None` for any provider.
     pub node: Option<NodeId>,
-    pub inherited: Inherited,
+    pub inherited: InheritedContext,
     pub limit: ResponseLimit,
 }
 
@@ -82,7 +82,7 @@ impl GenericCalls {
         outer: OuterRequest<'_>,
         path: &MethodPath,
     ) -> Result<Arc<Method>, Fault> {
-        namespace::confine(&self.registry, namespace::of(outer.headers).as_ref(), path.service())?;
+        namespace::check_membership(&self.registry, namespace::of(outer.headers).as_ref(), path.service())?;
         rights::check_generic(outer.caller, outer.method, path.as_str())?;
         self.limits.charge_target(path.as_str(), outer.method, outer.caller)?;
         if let Some(method) = self.registry.find(path.as_wire()) {
@@ -122,7 +122,7 @@ impl GenericCalls {
             deadline,
             limit: request.limit,
             inherited: &request.inherited,
-            note: audit_event.as_ref().map(AuditEvent::note),
+            audit_note: audit_event.as_ref().map(AuditEvent::note),
         };
         let response = self.send(call, &request.message).await;
 
@@ -132,9 +132,9 @@ impl GenericCalls {
             Err(fault) => fault.reason.row().code,
         };
         if let Some(audit_event) = &mut audit_event {
-            audit_event.ended(code_label(code));
+            audit_event.set_result(code_label(code));
         }
-        method.metrics.called(code, started.elapsed());
+        method.metrics.count_traffic(code, started.elapsed());
         response.map_err(|fault| timeout_source.explain(fault))
     }
 
@@ -159,6 +159,6 @@ impl GenericCalls {
             return None;
         }
         let entry = audit_entry(path, &caller.connection, caller.address, Some(caller));
-        Some(AuditEvent::begin(&self.audit, entry))
+        Some(AuditEvent::start(&self.audit, entry))
     }
 }

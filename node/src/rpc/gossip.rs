@@ -27,7 +27,7 @@ impl GossipService for GossipFrames {
         let enforced = enforced.map_err(|fault| fault.to_status())?;
         Ok(Response::new(EnforceReceipt {
             connections_closed: enforced.connections_closed,
-            in_force: enforced.all,
+            in_force: enforced.all_accepted,
         }))
     }
 }

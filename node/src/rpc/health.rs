@@ -85,7 +85,7 @@ fn status_in_namespace(
     service: &str,
     at_listener: bool,
 ) -> Option<ServingStatus> {
-    namespace::confine(&health.registry, namespace, service).ok()?;
+    namespace::check_membership(&health.registry, namespace, service).ok()?;
     service_status(health, service, at_listener)
 }
 

@@ -42,7 +42,7 @@ async fn request_one<T, F: Future<Output = Result<Response<T>, Status>>>(
     if let Some(connection) = used
         && Instant::now() >= deadline
     {
-        gossip.pool().doubt(&connection);
+        gossip.pool().test_connection(&connection);
     }
     response
 }

@@ -89,7 +89,7 @@ fn coordinator_only(local: &LocalNode) -> Result<(), Fault> {
 /// [`from_root_coordinator`].
 fn root_coordinator_only(local: &LocalNode) -> Result<(), Fault> {
     let identity = local.gossip.pool().identity().current();
-    p2p_auth::check_acts_for_admins(identity.spiffe(), &local.gossip.view().borrow())?;
+    p2p_auth::check_may_act_for_admins(identity.spiffe(), &local.gossip.view().borrow())?;
     coordinator_only(local)
 }
 
@@ -103,7 +103,7 @@ fn audit_target(extensions: &Extensions, text: impl FnOnce() -> String) {
 /// Records for the audit log what the request's action has created. `text` must contain no secret.
 fn audit_result(extensions: &Extensions, text: &str) {
     if let Some(audit_note) = extensions.get::<AuditNote>() {
-        audit_note.set_made(text);
+        audit_note.set_created(text);
     }
 }
 

@@ -14,7 +14,7 @@ use futures_util::stream::{self, StreamExt as _};
 use p2p_auth::{Access, Auth, Caller};
 use p2p_proxy::{
     registry::{Method, Registry},
-    router::{Router, within},
+    router::{Router, with_deadline},
 };
 use p2p_schema::{Schema, rename::rename};
 use p2p_transport::error::{Fault, Reason};
@@ -361,7 +361,7 @@ macro_rules! serve {
                 request: ServerReflectionRequest,
             ) -> ServerReflectionResponse {
                 let deadline = Instant::now() + RESPONSE_TIMEOUT;
-                let result = within(Some(deadline), message(reflection, &request)).await;
+                let result = with_deadline(Some(deadline), message(reflection, &request)).await;
                 let message = result.and_then(|result| result).unwrap_or_else(|fault| {
                     MessageResponse::ErrorResponse(ErrorResponse {
                         error_code: fault.reason.row().code.into(),

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{local_node::LocalNode, server::stack::namespace};
 use p2p_auth::{Access, Auth, Caller};
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_proto::v1::{
     CheckDrainRequest, CheckDrainResponse, ControlServiceRequest, ControlServiceResponse,
     DeregisterServiceRequest, DeregisterServiceResponse, EndStreamsRequest, EndStreamsResponse,
@@ -38,7 +38,7 @@ pub(crate) struct Methods {
     pub registry: Arc<Registry>,
     pub router: Arc<Router>,
     pub auth: Arc<Auth>,
-    pub running: Running,
+    pub running: RunningConfig,
     pub services: UserServices,
     pub leases: DeployLeases,
 }
@@ -64,8 +64,12 @@ impl RegistryService for Methods {
         let caller = caller(request.extensions())?;
         let forwarded = caller.forwarded_by.is_some();
         let service = namespace::service(request.metadata().as_ref(), &request.get_ref().service);
-        namespace::confine(&self.registry, namespace::of(request.metadata().as_ref()).as_ref(), &service)
-            .map_err(|fault| fault.to_status())?;
+        namespace::check_membership(
+            &self.registry,
+            namespace::of(request.metadata().as_ref()).as_ref(),
+            &service,
+        )
+        .map_err(|fault| fault.to_status())?;
         let method = request.into_inner().method;
         self.may_read(&caller, &service).map_err(|fault| fault.to_status())?;
         let method = method_of(&self.registry, &service, &method);

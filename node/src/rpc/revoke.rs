@@ -3,7 +3,7 @@
 use super::coordinator_only;
 use crate::local_node::LocalNode;
 use p2p_auth::token::{LEEWAY, TokenRefusal, Verifier, issuer::MAX_TTL};
-use p2p_cluster::gossip::Revoke;
+use p2p_cluster::gossip::RevokeRequest;
 use p2p_gossip::revocation::EXPIRY_GRACE;
 use p2p_identity::UnixTime;
 use p2p_proto::{
@@ -34,7 +34,7 @@ pub(super) async fn revoke(
     coordinator_only(local)?;
     let entry = entry(verifier, request, UnixTime::now())?;
     let info = info(&entry);
-    local.gossip.revoke(Revoke::Entry(entry)).await?;
+    local.gossip.revoke(RevokeRequest::Entry(entry)).await?;
     tracing::info!(kind = info.kind, name = info.name, by = %actor, "revoked");
     Ok(RevokeTokenResponse { revocation: Some(info) })
 }

@@ -1,12 +1,12 @@
 //! Lists and reloads the settings of this node.
 
-use p2p_config::{GivenBy, NotReloaded, Running, TakesEffect};
+use p2p_config::{GivenBy, NotReloaded, RunningConfig, TakesEffect};
 use p2p_proto::v1::{GetConfigResponse, ReloadResponse, Setting};
 use p2p_transport::error::{Fault, Reason};
 
 /// The current settings. No setting is a secret: secrets are in files, which settings only name.
-pub(super) fn current(running: &Running) -> Result<GetConfigResponse, Fault> {
-    let config = running.in_force();
+pub(super) fn current(running: &RunningConfig) -> Result<GetConfigResponse, Fault> {
+    let config = running.current();
     let setting = |(key, value): (&'static p2p_config::Key, _)| -> Result<Setting, Fault> {
         Ok(Setting {
             key: key.name.to_owned(),
@@ -24,7 +24,7 @@ pub(super) fn current(running: &Running) -> Result<GetConfigResponse, Fault> {
 }
 
 /// Reloads the configuration, or reports what that would do.
-pub(super) async fn reload(running: &Running, dry_run: bool) -> Result<ReloadResponse, Fault> {
+pub(super) async fn reload(running: &RunningConfig, dry_run: bool) -> Result<ReloadResponse, Fault> {
     let response = running.reload(dry_run).await.map_err(|error| {
         let reason = match error {
             NotReloaded::NoFile => Reason::Precondition,
@@ -63,7 +63,7 @@ pub(super) fn outcome(response: &ReloadResponse, dry_run: bool) -> String {
     }
 }
 
-fn file(running: &Running) -> String {
+fn file(running: &RunningConfig) -> String {
     running.file().map(|file| file.display().to_string()).unwrap_or_default()
 }
 

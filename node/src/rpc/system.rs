@@ -3,7 +3,7 @@
 use super::{audit_target, settings};
 use crate::diagnose::node::{Connections, Examiner};
 use p2p_cluster::gossip::Gossip;
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_proto::{
     NEW_CONNECTIONS, Timestamp,
     v1::{
@@ -53,7 +53,7 @@ pub(crate) struct System {
     facts: NodeFacts,
     gossip: Gossip,
     registry: Arc<Registry>,
-    running: Running,
+    running: RunningConfig,
     examiner: Examiner,
     readings: Arc<Mutex<Readings>>,
 }
@@ -63,7 +63,7 @@ impl System {
         facts: NodeFacts,
         gossip: Gossip,
         registry: Arc<Registry>,
-        running: Running,
+        running: RunningConfig,
         examiner: Examiner,
     ) -> Self {
         Self { facts, gossip, registry, running, examiner, readings: Arc::default() }

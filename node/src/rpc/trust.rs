@@ -7,10 +7,10 @@ use super::{
 };
 use crate::local_node::LocalNode;
 use futures_util::future::try_join_all;
-use p2p_auth::check_acts_for_admins;
+use p2p_auth::check_may_act_for_admins;
 use p2p_cluster::{
     enrol::Enrolment,
-    gossip::{Gossip, Receipt, Revoke},
+    gossip::{Gossip, Receipt, RevokeRequest},
 };
 use p2p_gossip::revocation::{MAX_ENTRIES, Notice};
 use p2p_identity::UnixTime;
@@ -179,7 +179,8 @@ async fn keep_bans(local: &LocalNode, coordinator: &str, dry_run: bool) -> Resul
             let entries = batch
                 .iter()
                 .map(|statement| Revocation { expires_at: 0, what: Some(What::Node(statement.clone())) });
-            let signing: Vec<_> = entries.map(|entry| local.gossip.revoke(Revoke::Entry(entry))).collect();
+            let signing: Vec<_> =
+                entries.map(|entry| local.gossip.revoke(RevokeRequest::Entry(entry))).collect();
             let mut segments = try_join_all(signing).await?.concat();
             segments.dedup();
             // The statements must reach the members before the eviction does.
@@ -206,7 +207,10 @@ async fn revoke_admin(
     name: &str,
     actor: &Principal,
 ) -> Result<RevokeAdminResponse, Fault> {
-    check_acts_for_admins(local.gossip.pool().identity().current().spiffe(), &local.gossip.view().borrow())?;
+    check_may_act_for_admins(
+        local.gossip.pool().identity().current().spiffe(),
+        &local.gossip.view().borrow(),
+    )?;
     coordinator_only(local)?;
     let name: NodeId =
         name.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
@@ -233,10 +237,10 @@ async fn revoke_admin(
 /// Signs `notices` and sends them to every live member.
 async fn announce(gossip: &Gossip, notices: &[Notice]) -> Result<Receipt, Fault> {
     // Reading the count resets it, so that connections closed by earlier revocations are not reported.
-    gossip.closed_here().await?;
-    let sign = |notice: &Notice| gossip.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs())));
+    gossip.take_closed_connections().await?;
+    let sign = |notice: &Notice| gossip.revoke(RevokeRequest::Entry(notice.entry(UnixTime::now().as_secs())));
     let mut segments = try_join_all(notices.iter().map(sign)).await?.concat();
     segments.dedup();
-    let closed = gossip.closed_here().await?;
+    let closed = gossip.take_closed_connections().await?;
     Ok(gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await)
 }

@@ -1,7 +1,7 @@
 //! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended, and hears when its
 //! tunnels may end.
 
-use crate::server::stop::{in_flight::InFlight, wait::Step};
+use crate::server::stop::{in_flight::InFlight, wait::StopStep};
 use p2p_peer::PeerPool;
 use p2p_proto::v1::{
     AwaitCallsRequest, AwaitCallsResponse, AwaitRelayedCallsRequest, AwaitRelayedCallsResponse,
@@ -44,7 +44,7 @@ impl TunnelEndService for TunnelEnd {
     ) -> Result<Response<AwaitCallsResponse>, Status> {
         let _permit = self.admit_wait()?;
         let request = request.into_inner();
-        let step = if request.cutting_over { Step::CutOver } else { Step::Finish };
+        let step = if request.cutting_over { StopStep::CutOver } else { StopStep::Finish };
         let grace = Duration::from_millis(request.grace_ms.into());
         Ok(Response::new(AwaitCallsResponse { overdue: self.calls.wait(step, Instant::now(), grace).await }))
     }

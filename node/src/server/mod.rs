@@ -144,7 +144,11 @@ impl Server {
     }
 
     /// Begins to serve clients, including the connections that the previous process has `parked`.
-    pub(crate) fn open(self: &Arc<Self>, listeners: listener::Bound, parked: resume::handover::Sockets) {
+    pub(crate) fn open(
+        self: &Arc<Self>,
+        listeners: listener::BoundListeners,
+        parked: resume::handover::ParkedSockets,
+    ) {
         resets::count(parked.resets);
         resets::report(parked.expired, "this process has started too late");
         for server in parked.servers {
@@ -188,8 +192,8 @@ impl Server {
     }
 
     /// Applies `limits` to connections that are opened from now on.
-    pub(crate) fn limit_to(&self, limits: ServerLimits) {
-        self.admission.limit_to(limits);
+    pub(crate) fn set_limits(&self, limits: ServerLimits) {
+        self.admission.set_limits(limits);
     }
 
     /// Accepts connections until the node drains. Then waits for the open connections to finish their calls, or for the node

@@ -7,7 +7,7 @@ use p2p_gossip::{
     record::{Keyring as _, OwnRecords},
     wire,
 };
-use p2p_identity::{Expected, IdentityFiles, IdentityStore, UnixTime};
+use p2p_identity::{ExpectedIdentity, IdentityFiles, IdentityStore, UnixTime};
 use p2p_proto::v1::{
     GossipFrame, GossipMessage, Idempotency, MemberState, NodeRecord, OwnerState, OwnerStates, ServiceMethod,
     ServiceRecord, ServiceState, StreamingKind, gossip_message::Kind,
@@ -27,7 +27,8 @@ fn identity(certificates: &Certificates, name: &str) -> Arc<IdentityStore> {
         ca_key: certificates.path("ca_key.pem"),
     };
     let node_id = name.parse().expect("an id");
-    let expected = Expected { node_id, cluster_id: None, coordinator: false, may_stand_alone: false };
+    let expected =
+        ExpectedIdentity { node_id, cluster_id: None, coordinator: false, may_be_standalone: false };
     Arc::new(IdentityStore::load(files, expected, UnixTime::now()).expect("an identity"))
 }
 

@@ -1,7 +1,7 @@
 //! Access tokens on real nodes: issued by one, presented to any, and verified again by the node that serves the call.
 
 use crate::support::{Binary, Client, Cluster, error_details, eventually, greeter::HelloRequest};
-use p2p_auth::{rights, rights::Concern};
+use p2p_auth::{rights, rights::DeployTarget};
 use p2p_proto::v1::{
     GetInfoRequest, IssueTokenRequest, ListNodesRequest, VerifyTokenRequest, VerifyTokenResponse,
     auth_service_client::AuthServiceClient, cluster_service_client::ClusterServiceClient,
@@ -271,11 +271,13 @@ async fn each_method_of_a_deployer_compares_the_service_unless_its_row_concerns_
     let client = cluster.certificates.anonymous(&cluster.c1).await;
     for (method, concern) in rights::DEPLOY {
         let (body, status, text) = match concern {
-            Concern::OneService if method.ends_with("/Lease") => {
+            DeployTarget::OneService if method.ends_with("/Lease") => {
                 (json!({"names": ["shop", "billing"]}), 403, "this token may not deploy billing")
             }
-            Concern::OneService => (json!({"name": "billing"}), 403, "this token may not deploy billing"),
-            Concern::NoService => (json!({}), 200, ""),
+            DeployTarget::OneService => {
+                (json!({"name": "billing"}), 403, "this token may not deploy billing")
+            }
+            DeployTarget::NoService => (json!({}), 200, ""),
         };
         let request = http(&client, Method::POST, &format!("/{method}"), &deployer).json(&body);
         let response = request.send().await.expect("a response");

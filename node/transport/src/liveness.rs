@@ -1,7 +1,7 @@
 //! Whether a connection, to a node or to a process, still responds. Drives [`SilenceDetector`].
 
 pub use crate::count::CountGuard as OutageGuard;
-use crate::{count::GuardCount, tap::Reading};
+use crate::{count::GuardCount, tap::ReadHook};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Uri, header};
 use p2p_balancer::{ConnectionState, SilenceDetector, TICK};
@@ -43,16 +43,16 @@ pub struct Liveness {
 
 /// A call that waits for its response, until this is dropped.
 #[derive(Debug)]
-pub struct Waiting(Arc<Liveness>);
+pub struct WaitingCall(Arc<Liveness>);
 
-impl Waiting {
+impl WaitingCall {
     /// The connection on which the call waits.
-    pub fn on(&self) -> &Arc<Liveness> {
+    pub fn liveness(&self) -> &Arc<Liveness> {
         &self.0
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitingCall {
     fn drop(&mut self) {
         self.0.waiting_calls.fetch_sub(1, Relaxed);
     }
@@ -70,14 +70,14 @@ impl Liveness {
     }
 
     /// Records a sign of life.
-    pub fn received(&self) {
+    pub fn record_sign_of_life(&self) {
         self.has_received.store(true, Relaxed);
         self.is_response_expected.store(false, Relaxed);
         self.silent.store(false, Relaxed);
     }
 
     /// Makes the monitor expect one sign of life.
-    pub fn expect(&self) {
+    pub fn expect_response(&self) {
         // A load is much cheaper than a swap, and a busy connection mostly expects a sign already.
         if !self.is_response_expected.load(Relaxed) && !self.is_response_expected.swap(true, Relaxed) {
             self.wake.notify_one();
@@ -85,10 +85,10 @@ impl Liveness {
     }
 
     /// Makes the monitor expect signs of life until the result is dropped.
-    pub fn wait(self: &Arc<Self>) -> Waiting {
+    pub fn wait(self: &Arc<Self>) -> WaitingCall {
         self.waiting_calls.fetch_add(1, Relaxed);
-        self.expect();
-        Waiting(self.clone())
+        self.expect_response();
+        WaitingCall(self.clone())
     }
 
     /// Whether a probe is overdue.
@@ -138,12 +138,16 @@ impl Liveness {
                         == ConnectionState::Silent
                     {
                         liveness.silent.store(true, Relaxed);
-                        beside(recover(), liveness.tick_while(ConnectionState::Silent, &mut detector)).await;
+                        with_background(
+                            recover(),
+                            liveness.tick_while(ConnectionState::Silent, &mut detector),
+                        )
+                        .await;
                         liveness.silent.store(false, Relaxed);
                     }
                 };
                 // Boxed, so that healthy connections do not keep the memory.
-                Box::pin(beside(probe(), await_sign_of_life)).await;
+                Box::pin(with_background(probe(), await_sign_of_life)).await;
             }
         }));
     }
@@ -165,7 +169,7 @@ impl Liveness {
 }
 
 /// Runs `main`, and `background` for at most as long.
-pub async fn beside<T>(background: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
+pub async fn with_background<T>(background: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
     let background = async {
         background.await;
         pending().await
@@ -193,13 +197,13 @@ pub fn probe_request() -> Request<Bytes> {
 #[derive(Debug)]
 pub struct Monitored(pub Arc<Liveness>);
 
-impl Reading for Monitored {
+impl ReadHook for Monitored {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        stream.poll_read(context, buffer).map_ok(|()| self.0.received())
+        stream.poll_read(context, buffer).map_ok(|()| self.0.record_sign_of_life())
     }
 }

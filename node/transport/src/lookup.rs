@@ -19,7 +19,7 @@ pub trait Lookup {
     /// Like [`HeaderMap::get_all`].
     fn all(&self, name: impl Borrow<HeaderName>) -> impl Iterator<Item = &HeaderValue>;
     /// Like [`HeaderMap::remove`].
-    fn take_out(&mut self, name: impl Borrow<HeaderName>) -> Option<HeaderValue>;
+    fn remove_value(&mut self, name: impl Borrow<HeaderName>) -> Option<HeaderValue>;
 }
 
 impl Lookup for HeaderMap {
@@ -52,7 +52,7 @@ impl Lookup for HeaderMap {
     }
 
     #[inline(always)]
-    fn take_out(&mut self, name: impl Borrow<HeaderName>) -> Option<HeaderValue> {
+    fn remove_value(&mut self, name: impl Borrow<HeaderName>) -> Option<HeaderValue> {
         let name = name.borrow();
         if self.has(name) { self.remove(name) } else { None }
     }
@@ -81,7 +81,7 @@ mod tests {
             // A removal moves another header into the hole.
             for number in removed {
                 let mut expected = headers.clone();
-                prop_assert_eq!(headers.take_out(name(number)), expected.remove(name(number)));
+                prop_assert_eq!(headers.remove_value(name(number)), expected.remove(name(number)));
                 prop_assert_eq!(&headers, &expected);
             }
             for name in (0..40).map(name) {

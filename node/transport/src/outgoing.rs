@@ -14,13 +14,13 @@ pub const REQUEST_MAX: usize = 64 * 1024;
 
 /// How much of a request is read before it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ahead {
+pub enum Prefetch {
     /// All of it, however long that takes: the call is unary.
-    ToItsEnd,
+    Whole,
     /// Only what has arrived: the kind of the call is unknown.
-    WhatHasArrived,
+    Available,
     /// Nothing: it is a stream.
-    Not,
+    Nothing,
 }
 
 /// A call to be sent.
@@ -29,27 +29,27 @@ pub enum Outgoing {
     /// A small request, completely read, which can be sent any number of times.
     Small(Box<Request<Bytes>>),
     /// A larger request or a stream, forwarded as it arrives. Its beginning is retained for a resend, up to a limit.
-    Flowing(Box<Request<Body>>, Box<Replay>),
+    Streaming(Box<Request<Body>>, Box<Replay>),
 }
 
 impl Outgoing {
     /// Reads a request `ahead` if it is small. The time that this takes depends on the caller, and is no evidence about any
     /// provider.
-    pub async fn of(mut request: Box<Request<Body>>, ahead: Ahead) -> Self {
-        if ahead != Ahead::Not
+    pub async fn of(mut request: Box<Request<Body>>, ahead: Prefetch) -> Self {
+        if ahead != Prefetch::Nothing
             && let Some(whole) = read_small(&mut request, ahead).await
         {
             return Self::Small(Box::new(request.map(|_read| whole)));
         }
         let replay = Replay::of(&mut request);
-        Self::Flowing(request, Box::new(replay))
+        Self::Streaming(request, Box::new(replay))
     }
 
     /// The request, if it is small and was completely read.
     pub fn small(&self) -> Option<&Request<Bytes>> {
         match self {
             Self::Small(request) => Some(request),
-            Self::Flowing(..) => None,
+            Self::Streaming(..) => None,
         }
     }
 
@@ -57,24 +57,24 @@ impl Outgoing {
     pub fn uri(&self) -> &Uri {
         match self {
             Self::Small(request) => request.uri(),
-            Self::Flowing(request, _) => request.uri(),
+            Self::Streaming(request, _) => request.uri(),
         }
     }
 
-    /// Takes the request to send it. A streaming request can be restored by [`Self::again`].
+    /// Takes the request to send it. A streaming request can be restored by [`Self::rewind`].
     pub fn take(&mut self) -> Box<Request<Body>> {
         match self {
             Self::Small(request) => {
                 Box::new(Request::clone(request).map(|bytes| Body::new(Full::new(bytes))))
             }
-            Self::Flowing(request, _) => std::mem::take(request),
+            Self::Streaming(request, _) => std::mem::take(request),
         }
     }
 
     /// Restores the request from its beginning. Returns whether the beginning was still available.
-    pub fn again(&mut self) -> bool {
-        let Self::Flowing(request, replay) = self else { return true };
-        let Some(restored) = replay.again() else { return false };
+    pub fn rewind(&mut self) -> bool {
+        let Self::Streaming(request, replay) = self else { return true };
+        let Some(restored) = replay.rewind() else { return false };
         *request = restored;
         true
     }
@@ -84,7 +84,7 @@ impl Outgoing {
 type Parts = smallvec::SmallVec<Bytes, 1>;
 
 /// Reads the body of a request completely if it is small; otherwise leaves the request intact.
-async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> {
+async fn read_small(request: &mut Request<Body>, ahead: Prefetch) -> Option<Bytes> {
     if request.body().size_hint().lower() > REQUEST_MAX as u64 {
         return None;
     }
@@ -95,8 +95,8 @@ async fn read_small(request: &mut Request<Body>, ahead: Ahead) -> Option<Bytes> 
     let mut memory_cost = 0;
     loop {
         let frame = match ahead {
-            Ahead::ToItsEnd | Ahead::Not => body.frame().await,
-            Ahead::WhatHasArrived => match body.frame().now_or_never() {
+            Prefetch::Whole | Prefetch::Nothing => body.frame().await,
+            Prefetch::Available => match body.frame().now_or_never() {
                 Some(frame) => frame,
                 None => {
                     *request.body_mut() = resumed(parts, None, body);
@@ -162,9 +162,9 @@ mod tests {
     #[tokio::test]
     async fn a_small_call_is_sent_as_often_as_need_be() {
         for parts in [&[][..], &[0], &[3, 4, 5], &[REQUEST_MAX]] {
-            let mut call = Outgoing::of(request(parts, None), Ahead::ToItsEnd).await;
+            let mut call = Outgoing::of(request(parts, None), Prefetch::Whole).await;
             for _ in 0..3 {
-                assert!(call.small().is_some() && call.again());
+                assert!(call.small().is_some() && call.rewind());
                 assert_eq!(read(call.take()).await.expect("read"), parts.iter().sum::<usize>());
             }
         }
@@ -174,24 +174,24 @@ mod tests {
     async fn what_is_large_or_more_than_a_message_flows_whole() {
         let many = vec![1; REQUEST_MAX / PART_MIN as usize + 1];
         for parts in [&[REQUEST_MAX, 1, 9][..], &[REQUEST_MAX + 1], &many] {
-            let mut call = Outgoing::of(request(parts, None), Ahead::ToItsEnd).await;
+            let mut call = Outgoing::of(request(parts, None), Prefetch::Whole).await;
             assert!(call.small().is_none());
             assert_eq!(read(call.take()).await.expect("read"), parts.iter().sum::<usize>());
         }
         // Streams are not read ahead.
-        assert!(Outgoing::of(request(&[3], None), Ahead::Not).await.small().is_none());
+        assert!(Outgoing::of(request(&[3], None), Prefetch::Nothing).await.small().is_none());
         let mut call =
-            Outgoing::of(request(&[3], Some(Ok(Frame::trailers(HeaderMap::new())))), Ahead::ToItsEnd).await;
+            Outgoing::of(request(&[3], Some(Ok(Frame::trailers(HeaderMap::new())))), Prefetch::Whole).await;
         let body = call.take().into_body().collect().await.expect("read");
         assert!(body.trailers().is_some() && body.to_bytes().len() == 3);
         let mut call =
-            Outgoing::of(request(&[3], Some(Err(Status::cancelled("gone")))), Ahead::ToItsEnd).await;
+            Outgoing::of(request(&[3], Some(Err(Status::cancelled("gone")))), Prefetch::Whole).await;
         assert_eq!(read(call.take()).await.expect_err("its error").message(), "gone");
     }
 
     #[tokio::test]
     async fn what_is_not_there_yet_is_not_waited_for() {
-        let mut call = Outgoing::of(request(&[3, 4], None), Ahead::WhatHasArrived).await;
+        let mut call = Outgoing::of(request(&[3, 4], None), Prefetch::Available).await;
         assert!(call.small().is_some());
         assert_eq!(read(call.take()).await.expect("read"), 7);
         let (more, parts) = tokio::sync::mpsc::channel(2);
@@ -199,7 +199,7 @@ mod tests {
         more.send(part(3)).await.expect("room");
         let parts = tokio_stream::wrappers::ReceiverStream::new(parts);
         let flowing = Box::new(Request::new(Body::new(StreamBody::new(parts))));
-        let mut call = Outgoing::of(flowing, Ahead::WhatHasArrived).await;
+        let mut call = Outgoing::of(flowing, Prefetch::Available).await;
         assert!(call.small().is_none());
         more.send(part(4)).await.expect("room");
         drop(more);

@@ -3,7 +3,7 @@
 use crate::{
     flow::{Budget, Charge},
     settings::BULK,
-    tap::{Reading, Tap},
+    tap::{ReadHook, Tap},
 };
 use bytes::{Buf as _, BytesMut};
 use std::{
@@ -54,7 +54,7 @@ impl ReadAhead {
     }
 }
 
-impl Reading for ReadAhead {
+impl ReadHook for ReadAhead {
     fn poll_read<S: AsyncRead>(
         &mut self,
         mut stream: Pin<&mut S>,

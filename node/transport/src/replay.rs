@@ -136,7 +136,7 @@ impl Replay {
     }
 
     /// The request from its beginning, if that is still available. Earlier copies can no longer be read.
-    pub fn again(&self) -> Option<Box<Request<Body>>> {
+    pub fn rewind(&self) -> Option<Box<Request<Body>>> {
         let generation = {
             let mut source = lock(&self.source);
             if !source.is_replayable {
@@ -189,7 +189,7 @@ pub fn is_refusal(error: &h2::Error) -> bool {
 
 /// Whether the request failed because this side reset its stream, for example when its body could not be read, so that the peer
 /// is not at fault. Resets by h2 itself are excluded: they follow a protocol violation by the peer.
-pub fn is_reset_here(error: &(dyn Error + 'static)) -> bool {
+pub fn is_local_reset(error: &(dyn Error + 'static)) -> bool {
     h2_cause(error).is_some_and(|error| error.is_reset() && !error.is_remote() && !error.is_library())
 }
 
@@ -273,7 +273,7 @@ mod tests {
         let mut first = request(&[3, 4, 5]);
         let replay = Replay::of(&mut first);
         assert_eq!((read(&mut first).await, read(&mut first).await), (3, 4));
-        let mut second = replay.again().expect("whole");
+        let mut second = replay.rewind().expect("whole");
         assert_eq!(read(&mut second).await, 3);
         assert_eq!(rest(first).await, 0, "the one before reads no more");
         // After the response, nothing is retained, and nothing is lost.
@@ -289,7 +289,7 @@ mod tests {
         let source = replay.source.clone();
         assert_eq!(lock(&source).charge.bytes(), READ_AHEAD_MAX);
         assert_eq!(rest(first).await, 40 * RETAINED_MAX);
-        let second = replay.again().expect("whole");
+        let second = replay.rewind().expect("whole");
         drop(replay);
         assert_eq!(rest(second).await, 40 * RETAINED_MAX);
         assert_eq!(lock(&source).charge.bytes(), 0);
@@ -302,9 +302,9 @@ mod tests {
         for _ in 0..8 {
             read(&mut first).await;
         }
-        let second = replay.again().expect("whole");
+        let second = replay.rewind().expect("whole");
         assert_eq!(rest(second).await, 9 << 20);
-        assert!(replay.again().is_none());
+        assert!(replay.rewind().is_none());
     }
 
     #[tokio::test]
@@ -312,22 +312,22 @@ mod tests {
         let mut first = request(&[RETAINED_MAX, 1, 1]);
         let replay = Replay::of(&mut first);
         assert_eq!(read(&mut first).await, RETAINED_MAX);
-        assert!(replay.again().is_some(), "up to the limit it can");
+        assert!(replay.rewind().is_some(), "up to the limit it can");
         // Many small pieces take more memory than their bytes.
         let mut first = request(&[1; RETAINED_MAX / PIECE_MIN + 1]);
         let replay = Replay::of(&mut first);
         for _ in 0..RETAINED_MAX / PIECE_MIN {
             read(&mut first).await;
         }
-        assert!(replay.again().is_some());
+        assert!(replay.rewind().is_some());
         let mut first = request(&[1; RETAINED_MAX / PIECE_MIN + 1]);
         let replay = Replay::of(&mut first);
         assert_eq!(rest(first).await, RETAINED_MAX / PIECE_MIN + 1);
-        assert!(replay.again().is_none());
+        assert!(replay.rewind().is_none());
         let mut first = request(&[RETAINED_MAX, 1, 1]);
         let replay = Replay::of(&mut first);
         assert_eq!((read(&mut first).await, read(&mut first).await), (RETAINED_MAX, 1));
-        assert!(replay.again().is_none());
+        assert!(replay.rewind().is_none());
         assert_eq!(rest(first).await, 1);
     }
 }

@@ -1,8 +1,8 @@
 //! Every HTTP/2 setting, of both directions. Windows only start here; [`crate::flow`] changes them.
 
 use crate::{
-    head::{HEAD_TAKEN, UPSTREAM_HEADER_LIST_MAX},
-    resets::Resets,
+    head::{HEADER_LIST_MAX, UPSTREAM_HEADER_LIST_MAX},
+    resets::ResetLimiter,
     window::connection_window,
 };
 use std::time::Duration;
@@ -75,7 +75,7 @@ pub(crate) fn client(outbound: Outbound, window: u32) -> h2::client::Builder {
         .max_header_list_size(if outbound == Outbound::Upstream {
             UPSTREAM_HEADER_LIST_MAX
         } else {
-            HEAD_TAKEN
+            HEADER_LIST_MAX
         })
         .initial_window_size(window)
         .initial_connection_window_size(connection_window(window))
@@ -116,17 +116,17 @@ impl Inbound {
 pub(crate) fn server(inbound: Inbound, window: u32) -> h2::server::Builder {
     let mut builder = h2::server::Builder::new();
     builder
-        .max_header_list_size(HEAD_TAKEN)
+        .max_header_list_size(HEADER_LIST_MAX)
         .initial_window_size(window)
         .initial_connection_window_size(connection_window(window))
         .max_send_buffer_size(SEND_BUFFER)
         .data_frame_budget(SMALL_FRAMES_MAX);
     match inbound {
         // After a stall, all calls that timed out in it arrive together with their resets, and h2 may read them all before it
-        // hands one over. So h2 allows the same burst as `Resets`, which detects floods (CVE-2023-44487) by their rate.
+        // hands one over. So h2 allows the same burst as `ResetLimiter`, which detects floods (CVE-2023-44487) by their rate.
         Inbound::Client { streams } => builder
             .max_concurrent_streams(streams)
-            .max_pending_accept_reset_streams(Resets::burst(streams) as usize),
+            .max_pending_accept_reset_streams(ResetLimiter::burst(streams) as usize),
         // One connection carries the calls of many clients. Calls beyond a stream limit would silently wait at the sender; calls
         // refused by `calls_max` go to another provider instead. Cancellations are limited where a call enters.
         Inbound::Peer => builder

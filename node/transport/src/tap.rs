@@ -8,7 +8,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Intercepts the reads of a stream.
-pub trait Reading {
+pub trait ReadHook {
     /// Reads from `stream`, or fails instead.
     fn poll_read<S: AsyncRead>(
         &mut self,
@@ -48,7 +48,7 @@ impl<S, R> Tap<S, R> {
     }
 }
 
-impl<S: AsyncRead, R: Reading> AsyncRead for Tap<S, R> {
+impl<S: AsyncRead, R: ReadHook> AsyncRead for Tap<S, R> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl<S: AsyncRead, R: Reading> AsyncRead for Tap<S, R> {
     }
 }
 
-impl<S: AsyncWrite, R: Reading> AsyncWrite for Tap<S, R> {
+impl<S: AsyncWrite, R: ReadHook> AsyncWrite for Tap<S, R> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.project();
         this.stream

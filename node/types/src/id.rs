@@ -1,6 +1,6 @@
 //! Ids of nodes and clusters, and the epochs of nodes.
 
-use crate::tag::{Shared, tag_of};
+use crate::tag::{Interner, tag_of};
 use serde::{Deserialize, Serialize};
 use std::{
     cell::RefCell,
@@ -60,7 +60,7 @@ struct InternedId {
 }
 
 thread_local! {
-    static NAMES: RefCell<Shared<InternedId>> = RefCell::new(Shared::default());
+    static NAMES: RefCell<Interner<InternedId>> = RefCell::new(Interner::default());
 }
 
 macro_rules! id_type {
@@ -117,7 +117,7 @@ macro_rules! id_type {
                 check_id(text)?;
                 let tag = tag_of(text);
                 let name = NAMES.with_borrow_mut(|names| {
-                    names.get(tag, |known| &*known.text == text, || Arc::new(InternedId { tag, text: text.into() }))
+                    names.intern(tag, |known| &*known.text == text, || Arc::new(InternedId { tag, text: text.into() }))
                 });
                 Ok(Self(name))
             }

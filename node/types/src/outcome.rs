@@ -99,7 +99,7 @@ pub enum CallOutcome {
 
 /// How an outcome is classified.
 #[derive(Clone, Copy, Debug)]
-pub struct Class {
+pub struct OutcomeClass {
     /// Statistics, `p2p_requests_failed_total` and client spans count the call as failed.
     pub failed: bool,
     /// A server span is an error, as OpenTelemetry's conventions say.
@@ -164,20 +164,20 @@ impl CallOutcome {
     }
 
     /// The classification of this outcome.
-    pub fn class(self) -> Class {
+    pub fn class(self) -> OutcomeClass {
         match self {
             Self::Success | Self::ClientError | Self::Denied | Self::Planned => {
-                Class { failed: false, span_error: false, endpoint_error: false }
+                OutcomeClass { failed: false, span_error: false, endpoint_error: false }
             }
-            Self::Cancelled => Class { failed: false, span_error: false, endpoint_error: true },
-            Self::Unimplemented => Class { failed: false, span_error: true, endpoint_error: true },
-            Self::Overloaded => Class { failed: true, span_error: false, endpoint_error: true },
+            Self::Cancelled => OutcomeClass { failed: false, span_error: false, endpoint_error: true },
+            Self::Unimplemented => OutcomeClass { failed: false, span_error: true, endpoint_error: true },
+            Self::Overloaded => OutcomeClass { failed: true, span_error: false, endpoint_error: true },
             Self::Timeout | Self::ServerError(_) | Self::Reset => {
-                Class { failed: true, span_error: true, endpoint_error: true }
+                OutcomeClass { failed: true, span_error: true, endpoint_error: true }
             }
             // Harmless while another endpoint takes the call.
             Self::ConnectFailure | Self::Refused => {
-                Class { failed: true, span_error: true, endpoint_error: false }
+                OutcomeClass { failed: true, span_error: true, endpoint_error: false }
             }
         }
     }

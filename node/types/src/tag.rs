@@ -10,8 +10,8 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-/// The maximum number of values in a [`Shared`]; when it is reached, all are dropped.
-const SHARED_MAX: usize = 16_384;
+/// The maximum number of values in an [`Interner`]; when it is reached, all are dropped.
+const INTERNED_MAX: usize = 16_384;
 
 /// The hash that identifies an id within this process: SipHash with a random key, so that nobody can craft collisions.
 pub fn tag_of(text: &str) -> u64 {
@@ -41,17 +41,17 @@ impl Hasher for TagHasher {
 }
 
 /// An interner: one copy of each value, found by its tag.
-pub struct Shared<T: ?Sized>(HashMap<u64, Arc<T>, BuildHasherDefault<TagHasher>>);
+pub struct Interner<T: ?Sized>(HashMap<u64, Arc<T>, BuildHasherDefault<TagHasher>>);
 
-impl<T: ?Sized> Default for Shared<T> {
+impl<T: ?Sized> Default for Interner<T> {
     fn default() -> Self {
         Self(HashMap::default())
     }
 }
 
-impl<T: ?Sized> Shared<T> {
+impl<T: ?Sized> Interner<T> {
     /// Returns the value stored under `tag` if `is_same` accepts it; otherwise stores and returns the value from `make`.
-    pub fn get(
+    pub fn intern(
         &mut self,
         tag: u64,
         is_same: impl FnOnce(&T) -> bool,
@@ -63,7 +63,7 @@ impl<T: ?Sized> Shared<T> {
         {
             return known.clone();
         }
-        if self.0.len() >= SHARED_MAX {
+        if self.0.len() >= INTERNED_MAX {
             self.0.clear();
         }
         let value = make();
@@ -78,19 +78,19 @@ mod tests {
 
     #[test]
     fn what_is_read_twice_is_kept_once_and_the_memory_is_bounded() {
-        let mut shared = Shared::<str>::default();
-        let mut read = |text: &str| shared.get(tag_of(text), |known| known == text, || text.into());
+        let mut interner = Interner::<str>::default();
+        let mut read = |text: &str| interner.intern(tag_of(text), |known| known == text, || text.into());
         assert!(Arc::ptr_eq(&read("n1"), &read("n1")));
-        for number in 0..3 * SHARED_MAX {
+        for number in 0..3 * INTERNED_MAX {
             assert_eq!(&*read(&number.to_string()), number.to_string());
         }
-        assert!(shared.0.len() <= SHARED_MAX);
+        assert!(interner.0.len() <= INTERNED_MAX);
     }
 
     #[test]
     fn another_value_under_one_tag_replaces_the_first() {
-        let mut shared = Shared::<str>::default();
-        let mut read = |text: &str| shared.get(7, |known| known == text, || text.into());
+        let mut interner = Interner::<str>::default();
+        let mut read = |text: &str| interner.intern(7, |known| known == text, || text.into());
         assert_eq!((&*read("a"), &*read("b"), &*read("a")), ("a", "b", "a"));
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     error::Failure,
-    output::progress::waiting,
+    output::progress::with_progress,
     session::{RATE_LIMIT_WAIT, Session, connect},
 };
 use p2p_client::{ConnectError, ConnectOptions, connect_error, files_error, refusal};
@@ -39,7 +39,8 @@ pub(crate) async fn get(session: &Session<'_>, path: &str) -> Result<HttpRespons
         if let Some(token) = options.token.as_ref().filter(|token| !token.may_write()) {
             request = request.header("authorization", token.header().clone());
         }
-        let response = match waiting(&format!("waiting for {}", options.endpoint), request.send()).await {
+        let response = match with_progress(&format!("waiting for {}", options.endpoint), request.send()).await
+        {
             Ok(response) => response,
             Err(error) => return Err(failure(&error, &options, session).await),
         };

@@ -281,7 +281,7 @@ impl Contexts {
 impl Context {
     /// Saves this context, and prints a note on the result. A failure to save does not fail the verb. Returns whether it is the
     /// current context, or `None` if it was not saved.
-    pub(crate) fn remember(self, output: &Output) -> Option<bool> {
+    pub(crate) fn save_with_note(self, output: &Output) -> Option<bool> {
         let path = path()?;
         if is_in_home_of_other_user(&path, rustix::process::geteuid().is_root()) {
             output.note(&format!("No context was saved: {} belongs to another user.", path.display()));

@@ -16,12 +16,12 @@ const FRAMES: [char; 4] = ['|', '/', '-', '\\'];
 
 /// Awaits `work`. If it is slow and stderr is a terminal that can erase a line, displays the `description` and the elapsed time
 /// there. `work` must not print anything meanwhile.
-pub(crate) async fn waiting<T>(description: &str, work: impl Future<Output = T>) -> T {
-    waiting_since(Instant::now(), description, work).await
+pub(crate) async fn with_progress<T>(description: &str, work: impl Future<Output = T>) -> T {
+    with_progress_since(Instant::now(), description, work).await
 }
 
-/// Like [`waiting`], for a part of an operation that began at `started`.
-pub(crate) async fn waiting_since<T>(
+/// Like [`with_progress`], for a part of an operation that began at `started`.
+pub(crate) async fn with_progress_since<T>(
     started: Instant,
     description: &str,
     work: impl Future<Output = T>,

@@ -81,7 +81,7 @@ impl Table {
     }
 
     /// Sets the columns to omit on a narrow terminal, in this order.
-    pub(crate) fn yielding(mut self, titles: &'static [&'static str]) -> Self {
+    pub(crate) fn with_optional_columns(mut self, titles: &'static [&'static str]) -> Self {
         self.optional_columns = titles;
         self
     }
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_narrow_terminal_gets_fewer_columns_and_then_more_lines() {
-        let mut table = Table::new(&["NODE", "RTT", "WHY"]).yielding(&["RTT"]);
+        let mut table = Table::new(&["NODE", "RTT", "WHY"]).with_optional_columns(&["RTT"]);
         table.row(vec!["worker-1".into(), "0.4ms".into(), Cell::new("no answer in time", Tone::Bad)]);
         let whole = table.render(false);
         assert_eq!(table.render_within(34, false), whole);

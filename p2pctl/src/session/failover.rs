@@ -3,7 +3,7 @@
 use super::{Session, WAITING};
 use crate::{
     error::Failure,
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use p2p_client::{CallError, ConnectOptions, Connection, Endpoint, ErrorKind};
 use p2p_proto::v1::{MemberState, NodeInfo};
@@ -83,7 +83,7 @@ impl<'a> FailoverConnection<'a> {
         let mut backoff = BACKOFF;
         let mut failures = 0;
         loop {
-            let error = match waiting(WAITING, request(&self.connection)).await {
+            let error = match with_progress(WAITING, request(&self.connection)).await {
                 Ok(response) => {
                     let was_outage_reported = failures > 1;
                     self.report_responder(was_outage_reported).await;
@@ -91,7 +91,7 @@ impl<'a> FailoverConnection<'a> {
                 }
                 Err(error) => error,
             };
-            if !may_pass(&error) {
+            if !is_transient(&error) {
                 return Err(self.session.call_failure(&error));
             }
             // No note after the first failure: the next node may respond at once.
@@ -120,7 +120,7 @@ impl<'a> FailoverConnection<'a> {
 }
 
 /// Whether retrying can help: the node is unavailable, rather than refusing the request.
-pub(crate) fn may_pass(error: &CallError) -> bool {
+pub(crate) fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Connection(_) | CallError::DeadlineExceeded { .. } => true,
         CallError::Status(_) => error.kind() == ErrorKind::Unreachable,

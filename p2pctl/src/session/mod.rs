@@ -4,11 +4,11 @@ use crate::{
     cli::GlobalOptions,
     context::Context,
     error::{Exit, Failure},
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use p2p_client::{
-    CallError, ConnectError, ConnectOptions, Connection, CredentialFiles, Distrust, Endpoint, ErrorKind,
-    Identity, Token,
+    CallError, CertificateRejection, ConnectError, ConnectOptions, Connection, CredentialFiles, Endpoint,
+    ErrorKind, Identity, Token,
 };
 use p2p_transport::tls::STALL_ADVICE;
 use p2p_types::{Role, rights::Right, unix::unix_now};
@@ -26,7 +26,7 @@ mod token;
 
 pub(crate) use empty::refuse_empty_credentials;
 pub(crate) use endpoints::EndpointList;
-pub(crate) use failover::{FailoverConnection, endpoints_of, may_pass};
+pub(crate) use failover::{FailoverConnection, endpoints_of, is_transient};
 pub(crate) use token::TokenSource;
 
 /// Advice for callers that the node does not accept.
@@ -144,7 +144,8 @@ impl<'a> Session<'a> {
     /// Connects while showing progress. The connection follows the files that `options` came from, since a command may outlive
     /// their contents.
     async fn open(&self, options: &ConnectOptions) -> Result<Connection, ConnectError> {
-        let connection = waiting(&format!("connecting to {}", options.endpoint), connect(options)).await?;
+        let connection =
+            with_progress(&format!("connecting to {}", options.endpoint), connect(options)).await?;
         let mut files = CredentialFiles::default();
         files.ca.clone_from(&self.global.ca);
         files.cert.clone_from(&self.global.cert);
@@ -163,7 +164,7 @@ impl<'a> Session<'a> {
         &self,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, Failure> {
-        waiting(WAITING, call).await.map_err(|error| self.call_failure(&error))
+        with_progress(WAITING, call).await.map_err(|error| self.call_failure(&error))
     }
 
     /// Like [`Self::response`], for requests that look up a name. If the node suggests no similar name, the error advises to run
@@ -173,7 +174,7 @@ impl<'a> Session<'a> {
         listing: &str,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, Failure> {
-        waiting(WAITING, call).await.map_err(|error| self.lookup_failure(&error, listing))
+        with_progress(WAITING, call).await.map_err(|error| self.lookup_failure(&error, listing))
     }
 
     /// Performs an action that only coordinators can: at the session's node or, if that node is no coordinator, at a coordinator
@@ -238,7 +239,7 @@ impl<'a> Session<'a> {
         action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
         let error = match self.dial(&options).await {
-            Ok(connection) => match waiting(WAITING, action(&connection)).await {
+            Ok(connection) => match with_progress(WAITING, action(&connection)).await {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             },
@@ -304,7 +305,7 @@ impl<'a> Session<'a> {
                 connection.list_join_tokens().await.map(drop)
             }
         };
-        match waiting(WAITING, request).await {
+        match with_progress(WAITING, request).await {
             Err(error) => Ok(error),
             Ok(()) => Err(Failure::untrusted(format!(
                 "{} answers like a coordinator, but its certificate lacks that role. Nothing was done",
@@ -426,8 +427,9 @@ impl<'a> Session<'a> {
     /// The failure for `error`, with the advice that fits it. Of the arms for one kind of error, the most specific comes first.
     fn failure_with_advice(&self, error: &ConnectError) -> Failure {
         let message = error.to_string();
-        let stop_reason =
-            || if self.global.endpoint_given() { None } else { crate::commands::host::why_stopped() };
+        let stop_reason = || {
+            if self.global.endpoint_given() { None } else { crate::commands::host::stopped_node_message() }
+        };
         match error {
             ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_context.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
             ConnectError::NoCa if let Some(reason) = stop_reason() => Failure::usage(reason),
@@ -469,7 +471,7 @@ impl<'a> Session<'a> {
                 };
                 Failure::untrusted(message).hint(&format!("{certificate_note}{ADMIN_ADVICE}"))
             }
-            ConnectError::Tls { distrust: Some(Distrust::WrongName), .. } => Failure::untrusted(message).hint(
+            ConnectError::Tls { distrust: Some(CertificateRejection::WrongName), .. } => Failure::untrusted(message).hint(
                 "Pass one of those names in --endpoint. Or add yours with `p2pctl certs generate --node NODE_ID:ROLE --san NAME \
                  --force`, which also renews the admin's certificate. The node's ssl_cert_file and ssl_key_file must name the \
                  files that it prints; restart the node if you change those keys",

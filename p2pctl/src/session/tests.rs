@@ -5,7 +5,7 @@ use http::Response;
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use p2p_client::Endpoint;
-use p2p_identity::{Expected, GenerateRequest, IdentityFiles, UnixTime};
+use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, UnixTime};
 use p2p_transport::error::{Fault, Reason};
 use std::{collections::HashMap, future, time::Duration};
 use tokio::net::TcpListener;
@@ -112,7 +112,7 @@ fn both_certificates_are_named_when_trust_fails() {
         endpoint: global.endpoint().clone(),
         sentence: "the certificate of the node at h:1 was not issued by the CA that you trust".into(),
         refused_by_node: false,
-        distrust: Some(Distrust::OtherCa),
+        distrust: Some(CertificateRejection::OtherCa),
     };
     let failure = Session::new(&global).connect_failure(&error);
     assert_eq!(failure.exit, Exit::Denied);
@@ -152,11 +152,11 @@ async fn node(
         ca_cert: file("ca", "cert"),
         ca_key: file("ca", "key"),
     };
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: name.parse().expect("an id"),
         cluster_id: None,
         coordinator: role == Role::Coordinator,
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     let node = p2p_identity::NodeIdentity::load(&files, &expected, UnixTime::now()).expect("usable");
     let acceptor = TlsAcceptor::from(node.server_config());

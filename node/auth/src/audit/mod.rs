@@ -49,11 +49,13 @@ pub fn open(
 
 /// The contents of a line.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// The method.
-    pub act: String,
+    #[serde(rename = "act")]
+    pub action: String,
     /// The caller: a SPIFFE id, the subject of a token, or `anonymous`.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub caller: String,
     /// What proves the caller: `certificate`, `token`, `local` or `none`.
     pub evidence: &'static str,
     /// The id of the token, not the token itself.
@@ -97,7 +99,7 @@ impl AuditNote {
     }
 
     /// Names what the action has created; never a secret.
-    pub fn set_made(&self, text: &str) {
+    pub fn set_created(&self, text: &str) {
         self.0.made.get_or_init(|| printable(text));
     }
 
@@ -116,7 +118,7 @@ impl AuditNote {
 struct Line<'a> {
     time: String,
     #[serde(flatten)]
-    entry: &'a Entry,
+    entry: &'a AuditEntry,
     result: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<&'a str>,
@@ -151,7 +153,7 @@ impl Audit {
     }
 
     /// Records that `entry` ended with `result`, the name of a gRPC status.
-    fn record(&self, entry: &Entry, result: &str, note: &AuditNote) {
+    fn record(&self, entry: &AuditEntry, result: &str, note: &AuditNote) {
         let Some(writer) = &self.writer else { return };
         let now = time::OffsetDateTime::from(SystemTime::now());
         let time = now.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
@@ -180,14 +182,14 @@ impl Audit {
 #[derive(Debug)]
 pub struct AuditEvent {
     audit: Arc<Audit>,
-    entry: Entry,
+    entry: AuditEntry,
     note: AuditNote,
     result: &'static str,
 }
 
 impl AuditEvent {
     /// Starts the action that `entry` describes.
-    pub fn begin(audit: &Arc<Audit>, entry: Entry) -> Self {
+    pub fn start(audit: &Arc<Audit>, entry: AuditEntry) -> Self {
         Self { audit: audit.clone(), entry, note: AuditNote::default(), result: "CANCELLED" }
     }
 
@@ -197,7 +199,7 @@ impl AuditEvent {
     }
 
     /// Sets the result, the name of a gRPC status.
-    pub fn ended(&mut self, result: &'static str) {
+    pub fn set_result(&mut self, result: &'static str) {
         self.result = result;
     }
 }
@@ -213,13 +215,13 @@ mod tests {
     use super::*;
     use std::{fs, os::unix::fs::PermissionsExt as _};
 
-    fn entry(by: &str) -> Entry {
-        Entry {
-            act: "p2p.v1.ClusterService/Evict".to_owned(),
-            by: by.to_owned(),
+    fn entry(caller: &str) -> AuditEntry {
+        AuditEntry {
+            action: "p2p.v1.ClusterService/Evict".to_owned(),
+            caller: caller.to_owned(),
             evidence: "certificate",
             address: "192.0.2.1".to_owned(),
-            ..Entry::default()
+            ..AuditEntry::default()
         }
     }
 
@@ -277,8 +279,8 @@ mod tests {
         let path = directory.path().join("audit.jsonl");
         let target: AuditTarget = path.display().to_string().parse().expect("a target");
         let audit = Audit::open(Some(&target), &Metrics::default()).expect("opened");
-        drop(AuditEvent::begin(&audit, entry("a")));
-        AuditEvent::begin(&audit, entry("b")).ended("OK");
+        drop(AuditEvent::start(&audit, entry("a")));
+        AuditEvent::start(&audit, entry("b")).set_result("OK");
         audit.flush().await;
         let written: Vec<_> =
             lines(&path).iter().map(|line| (line["by"].clone(), line["result"].clone())).collect();

@@ -40,12 +40,12 @@ type ConnectionTable = Mutex<HashMap<u64, Arc<ConnectionEntry>>>;
 
 /// All open connections of this node, accepted and dialled.
 #[derive(Clone, Debug, Default)]
-pub struct Live {
+pub struct LiveConnections {
     entries: Arc<ConnectionTable>,
     next_number: Arc<std::sync::atomic::AtomicU64>,
 }
 
-impl Live {
+impl LiveConnections {
     /// Registers a connection that depends on the certificate of `principal` and on the coordinators `vouchers`. The connection
     /// stays registered until the handle is dropped.
     pub fn register(&self, principal: Principal, vouchers: Vec<NodeId>) -> LiveConnection {
@@ -84,7 +84,7 @@ impl Live {
     }
 
     /// Closes the connections of one node, with all calls in progress on them.
-    pub fn close_of(&self, node: &NodeId) {
+    pub fn close_node_connections(&self, node: &NodeId) {
         for entry in lock(&self.entries).values().filter(|entry| entry.principal.node() == Some(node)) {
             entry.closed.cancel();
         }
@@ -92,7 +92,7 @@ impl Live {
 
     /// Closes the connections of nodes that have lost their id. `held_since` contains the time at which the present
     /// holder obtained each id. Returns the number of connections closed.
-    pub(super) fn close_former(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
+    pub(super) fn close_former_holders(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
         self.close_older(|principal| held_since.get(principal.node()?).copied())
     }
 
@@ -182,7 +182,7 @@ impl LiveConnection {
     }
 
     /// Whether neither a certificate nor a token was presented on this connection.
-    pub fn is_of_nobody(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.0.entry.principal == Principal::Anonymous && lock(&self.0.entry.tokens).is_empty()
     }
 

@@ -20,6 +20,6 @@ pub mod table;
 pub mod writer;
 
 pub(crate) use live::UsedToken;
-pub use live::{Live, LiveConnection};
-pub use table::{Listed, Revocations};
-pub use writer::{Everything, RevocationWriter, StoredRevocations, WriterEnd};
+pub use live::{LiveConnection, LiveConnections};
+pub use table::{RevocationList, Revocations};
+pub use writer::{RevocationSnapshot, RevocationWriter, StoredRevocations, WriterEnd};

@@ -1,6 +1,6 @@
 //! Lookup tables for revocations.
 
-use super::live::Live;
+use super::live::LiveConnections;
 use p2p_gossip::revocation::{MAX_REVOCATIONS, Notice, has_expired};
 use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_telemetry::Metrics;
@@ -93,7 +93,7 @@ fn later_expiry(one: u64, other: u64) -> u64 {
 
 /// The result of [`Revocations::list`]. Times are Unix seconds; an expiry of 0 means never.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub struct RevocationList {
     /// `jti` and expiry of the entry.
     pub tokens: Vec<(String, u64)>,
     /// Subject, time before which its tokens are revoked, and expiry of the entry.
@@ -108,7 +108,7 @@ pub struct Listed {
 #[derive(Debug)]
 pub struct Revocations {
     tables: RwLock<Tables>,
-    live: Live,
+    live: LiveConnections,
     /// Revocations were lost, and no other node has sent them again yet.
     incomplete: AtomicBool,
     incomplete_gauge: Gauge,
@@ -128,7 +128,7 @@ impl Revocations {
         );
         Arc::new(Self {
             tables: RwLock::default(),
-            live: Live::default(),
+            live: LiveConnections::default(),
             incomplete: AtomicBool::new(false),
             incomplete_gauge: metrics.create("revocations_incomplete", "1 after revocations were lost, until another node has sent them again: no token or admin certificate is accepted meanwhile"),
             changed: Notify::new(),
@@ -166,7 +166,7 @@ impl Revocations {
     }
 
     /// The open connections, where each new connection must be registered.
-    pub fn live(&self) -> &Live {
+    pub fn live(&self) -> &LiveConnections {
         &self.live
     }
 
@@ -208,7 +208,7 @@ impl Revocations {
     }
 
     /// Lists the revocations for display: at most `limit` tokens by id, at most `limit` subjects, and every evicted node.
-    pub fn list(&self, limit: usize) -> Listed {
+    pub fn list(&self, limit: usize) -> RevocationList {
         let tables = self.read();
         let mut tokens: Vec<(String, u64)> =
             tables.tokens.iter().map(|(id, expires_at)| (id.to_string(), *expires_at)).collect();
@@ -222,7 +222,7 @@ impl Revocations {
         let truncated = tokens.len() > limit || subjects.len() > limit;
         tokens.truncate(limit);
         subjects.truncate(limit);
-        Listed { tokens, subjects, nodes: tables.banned.iter().cloned().collect(), truncated }
+        RevocationList { tokens, subjects, nodes: tables.banned.iter().cloned().collect(), truncated }
     }
 
     /// Adds and enforces `entries`. Returns the number of connections closed.
@@ -247,8 +247,8 @@ impl Revocations {
 
     /// Closes the connections of nodes that have lost their id to another host since the time that `held_since` contains for
     /// it. Returns the number of connections closed.
-    pub fn close_former(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
-        let closed = self.live.close_former(held_since);
+    pub fn close_former_holders(&self, held_since: &BTreeMap<NodeId, u64>) -> usize {
+        let closed = self.live.close_former_holders(held_since);
         self.closed.inc_by(closed as u64);
         closed
     }
@@ -361,7 +361,7 @@ mod tests {
     fn join_token_entries_are_not_listed_as_access_tokens_and_expire() {
         let revocations = revocations();
         revocations.apply(&[token("join a x", 10), token("join a y", 20), token("join b z", 20)]);
-        assert_eq!(revocations.list(10), Listed::default());
+        assert_eq!(revocations.list(10), RevocationList::default());
         assert_eq!(Vec::from_iter(revocations.join_token_entries("join a ")), ["x", "y"]);
         revocations.expire(10 + EXPIRY_GRACE.as_secs());
         assert_eq!(Vec::from_iter(revocations.join_token_entries("join a ")), ["y"]);

@@ -41,7 +41,7 @@ pub struct StoredRevocations {
 
 /// The complete revocations of a node, to be stored.
 #[derive(Debug, Default)]
-pub struct Everything {
+pub struct RevocationSnapshot {
     /// All segments.
     pub segments: Vec<Arc<RevocationSegment>>,
     /// How far this node has received each coordinator's log.
@@ -53,7 +53,7 @@ pub struct Everything {
 /// Work for the thread that owns the files. The sender, if there is one, gets the result.
 enum WriteRequest {
     Append(Vec<Arc<RevocationSegment>>, Option<oneshot::Sender<Result<(), PersistError>>>),
-    Save(Everything, Option<oneshot::Sender<Result<(), PersistError>>>),
+    Save(RevocationSnapshot, Option<oneshot::Sender<Result<(), PersistError>>>),
 }
 
 /// A handle to the thread that owns the two files. The thread ends when the last handle is dropped.
@@ -137,7 +137,11 @@ impl RevocationWriter {
             // since the next start has to know as well.
             stored.positions = RevocationPositions::default();
             let segments = stored.segments.iter().cloned().map(Arc::new).collect();
-            files.save(&Everything { segments, incomplete: true, ..Everything::default() })?;
+            files.save(&RevocationSnapshot {
+                segments,
+                incomplete: true,
+                ..RevocationSnapshot::default()
+            })?;
         } else if is_new {
             // An empty file is saved, so that the next start can tell if the file was lost.
             files.file.save(&RevocationFile::default())?;
@@ -146,19 +150,22 @@ impl RevocationWriter {
     }
 
     /// Stores segments. The result arrives when they are on disk.
-    pub fn keep(&self, segments: Vec<Arc<RevocationSegment>>) -> oneshot::Receiver<Result<(), PersistError>> {
+    pub fn append(
+        &self,
+        segments: Vec<Arc<RevocationSegment>>,
+    ) -> oneshot::Receiver<Result<(), PersistError>> {
         let (result_sender, response) = oneshot::channel();
         self.submit(WriteRequest::Append(segments, Some(result_sender)));
         response
     }
 
     /// Stores segments signed by others, without reporting the result.
-    pub fn keep_later(&self, segments: Vec<Arc<RevocationSegment>>) {
+    pub fn append_in_background(&self, segments: Vec<Arc<RevocationSegment>>) {
         self.submit(WriteRequest::Append(segments, None));
     }
 
     /// Replaces everything stored with `all`, which must include all segments passed earlier.
-    pub fn save(&self, all: Everything) -> oneshot::Receiver<Result<(), PersistError>> {
+    pub fn save(&self, all: RevocationSnapshot) -> oneshot::Receiver<Result<(), PersistError>> {
         let (result_sender, response) = oneshot::channel();
         self.submit(WriteRequest::Save(all, Some(result_sender)));
         response
@@ -215,7 +222,7 @@ impl RevocationFiles {
     }
 
     /// Replaces the state file with `all`, and then empties the journal, whose segments `all` includes.
-    fn save(&mut self, all: &Everything) -> Result<(), PersistError> {
+    fn save(&mut self, all: &RevocationSnapshot) -> Result<(), PersistError> {
         let encode = |segment: &Arc<RevocationSegment>| BASE64_STANDARD.encode(segment.encode_to_vec());
         let segments = all.segments.iter().map(encode).collect();
         let positions = BASE64_STANDARD.encode(all.positions.encode_to_vec());
@@ -248,16 +255,16 @@ mod tests {
         let directory = StateDirectory::open(temporary.path()).expect("opens");
         let (writer, stored) = open(&directory);
         assert!(stored.segments.is_empty() && !stored.incomplete);
-        writer.keep(vec![segment("a"), segment("b")]).await.expect("answered").expect("kept");
-        writer.keep_later(vec![segment("c")]);
-        writer.keep(vec![]).await.expect("answered").expect("kept");
+        writer.append(vec![segment("a"), segment("b")]).await.expect("answered").expect("kept");
+        writer.append_in_background(vec![segment("c")]);
+        writer.append(vec![]).await.expect("answered").expect("kept");
         assert_eq!(bodies(&open(&directory).1), [b"a", b"b", b"c"]);
         writer
-            .save(Everything { segments: vec![segment("abc")], ..Everything::default() })
+            .save(RevocationSnapshot { segments: vec![segment("abc")], ..RevocationSnapshot::default() })
             .await
             .expect("answered")
             .expect("saved");
-        writer.keep(vec![segment("d")]).await.expect("answered").expect("kept");
+        writer.append(vec![segment("d")]).await.expect("answered").expect("kept");
         assert_eq!(bodies(&open(&directory).1), [b"abc".as_slice(), b"d"]);
     }
 
@@ -279,7 +286,9 @@ mod tests {
                     for name in ["a", "b", "save", "c", "save", "d", "e"] {
                         if name == "save" {
                             let segments = all.clone();
-                            files.save(&Everything { segments, ..Everything::default() }).ok();
+                            files
+                                .save(&RevocationSnapshot { segments, ..RevocationSnapshot::default() })
+                                .ok();
                             continue;
                         }
                         all.push(segment(name));
@@ -308,7 +317,7 @@ mod tests {
         let temporary = tempfile::tempdir().expect("a directory");
         let directory = StateDirectory::open(temporary.path()).expect("opens");
         let (writer, _) = open(&directory);
-        writer.keep(vec![segment("a")]).await.expect("answered").expect("kept");
+        writer.append(vec![segment("a")]).await.expect("answered").expect("kept");
         std::fs::write(temporary.path().join("jwt_blacklist.json"), "{").expect("written");
         // Reported at every start until it is resolved.
         for _ in 0..2 {
@@ -318,7 +327,7 @@ mod tests {
             assert_eq!(stored.positions, RevocationPositions::default(), "what is lost was not seen");
         }
         let (writer, _) = open(&directory);
-        writer.save(Everything::default()).await.expect("answered").expect("saved");
+        writer.save(RevocationSnapshot::default()).await.expect("answered").expect("saved");
         assert!(!open(&directory).1.incomplete);
     }
 }

@@ -191,7 +191,7 @@ fn a_token_that_does_not_hold_is_not_made_up_for_by_a_certificate() {
         let failure = gate.enter(Some(ADMIN), &mut headers).expect_err("refused");
         assert_eq!(failure.label(), label);
         let fault = failure.to_fault();
-        assert!(fault.reason == Reason::Unauthenticated && fault.refused_token);
+        assert!(fault.reason == Reason::Unauthenticated && fault.is_token_invalid);
     }
     // Other schemes are for services.
     let mut basic = headers(&[(AUTHORIZATION, "Basic eA==")]);

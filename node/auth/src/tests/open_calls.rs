@@ -36,7 +36,7 @@ async fn a_policy_that_comes_before_the_first_poll_ends_the_call() {
     for recheck in [Recheck::OnNewPolicy, Recheck::OnAnyChange] {
         let (auth, caller) = admitted_call();
         set_policy(&auth, DENIES_WORKERS);
-        let mut denial = auth.denied_later(&caller, &GREET.parse().unwrap(), recheck);
+        let mut denial = auth.wait_for_denial(&caller, &GREET.parse().unwrap(), recheck);
         assert!(has_ended(&mut denial).await, "{recheck:?}");
     }
 }
@@ -45,7 +45,7 @@ async fn a_policy_that_comes_before_the_first_poll_ends_the_call() {
 async fn only_a_later_policy_that_denies_the_call_ends_it() {
     for recheck in [Recheck::OnNewPolicy, Recheck::OnAnyChange] {
         let (auth, caller) = admitted_call();
-        let mut denial = auth.denied_later(&caller, &GREET.parse().unwrap(), recheck);
+        let mut denial = auth.wait_for_denial(&caller, &GREET.parse().unwrap(), recheck);
         assert!(!has_ended(&mut denial).await, "{recheck:?}");
         set_policy(&auth, ALLOWS_WORKERS);
         assert!(!has_ended(&mut denial).await, "{recheck:?}");
@@ -58,6 +58,6 @@ async fn only_a_later_policy_that_denies_the_call_ends_it() {
 async fn a_reload_that_comes_before_the_first_poll_ends_a_connection() {
     let (auth, caller) = admitted_call();
     auth.reconfigure(Gate::with_rules("[{methods: ['demo.*'], allow: [admin]}]").rules, Vec::new());
-    let mut denial = auth.denied_later(&caller, &GREET.parse().unwrap(), Recheck::OnAnyChange);
+    let mut denial = auth.wait_for_denial(&caller, &GREET.parse().unwrap(), Recheck::OnAnyChange);
     assert!(has_ended(&mut denial).await);
 }

@@ -41,7 +41,7 @@ const MAX_KEYS: usize = 4;
 pub(crate) type RevokedBefore = dyn Fn(&Subject) -> Option<u64> + Send + Sync;
 
 /// Storage for the signing keys. The file that contains them has a single owner, above this module.
-pub trait KeepSigners: Send + Sync {
+pub trait SignerStore: Send + Sync {
     /// The stored keys.
     fn signers(&self) -> Vec<StoredSigner>;
     /// Replaces the stored keys; durable when this returns. Blocks on the disk.
@@ -49,7 +49,7 @@ pub trait KeepSigners: Send + Sync {
     /// # Errors
     ///
     /// If writing fails; the previous keys are kept.
-    fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError>;
+    fn store_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError>;
 }
 
 /// A signing key as stored on disk, in a file with mode 0600.
@@ -107,7 +107,7 @@ impl fmt::Debug for StoredSigner {
 pub enum IssueError {
     /// This node has no CA to certify a key with.
     #[error("{0}")]
-    NotHere(CaError),
+    NoCa(CaError),
     /// The requested validity is out of range.
     #[error("an access token must be valid for at least 1s and at most 30d, or a third of token_signer_ttl")]
     Ttl,
@@ -138,7 +138,7 @@ pub enum IssueError {
     Persist(#[from] PersistError),
     /// Randomness or signing failed.
     #[error("the token could not be created: {0}")]
-    Make(String),
+    Signing(String),
 }
 
 /// The properties of a new token.
@@ -156,7 +156,7 @@ pub struct NewAccessToken {
 
 /// A description of an issued token.
 #[derive(Clone, Debug)]
-pub struct Issued {
+pub struct IssuedToken {
     /// The token's id.
     pub jti: String,
     /// Unix seconds.
@@ -202,7 +202,7 @@ impl SigningKey {
 /// Signs tokens on a coordinator; on other nodes, every request fails.
 pub struct Issuer {
     identity: Arc<IdentityStore>,
-    store: Arc<dyn KeepSigners>,
+    store: Arc<dyn SignerStore>,
     verifier: Arc<Verifier>,
     revoked_before: Box<RevokedBefore>,
     signer_ttl: Duration,
@@ -221,7 +221,7 @@ impl Issuer {
     /// issue time for each subject.
     pub fn new(
         identity: Arc<IdentityStore>,
-        store: Arc<dyn KeepSigners>,
+        store: Arc<dyn SignerStore>,
         verifier: Arc<Verifier>,
         revoked_before: Box<RevokedBefore>,
     ) -> Self {
@@ -272,7 +272,7 @@ impl Issuer {
     pub fn rotate(&self, now: UnixTime) -> Result<bool, IssueError> {
         let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
-            return Err(IssueError::NotHere(CaError::NotCa(identity.spiffe().to_string())));
+            return Err(IssueError::NoCa(CaError::NotCa(identity.spiffe().to_string())));
         }
         let mut keys = self.keys();
         let stored = if keys.is_empty() {
@@ -288,7 +288,7 @@ impl Issuer {
         usable.sort_by_key(|key| key.stored.created_at);
         changed |= usable.len() != count_before;
         if changed && !usable.is_empty() {
-            self.store.keep_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
+            self.store.store_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
         }
         if usable.last().is_none_or(|newest| self.needs_successor(newest, now)) {
             match self.create_key(&identity, now) {
@@ -296,7 +296,7 @@ impl Issuer {
                     usable.push(key);
                     let surplus = usable.len().saturating_sub(MAX_KEYS);
                     usable.drain(..surplus);
-                    self.store.keep_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
+                    self.store.store_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
                     changed = true;
                 }
                 Err(error) if usable.is_empty() => return Err(error),
@@ -311,7 +311,7 @@ impl Issuer {
         if self.verifier.signers().restore(&chains, &identity.trust(), now) {
             // Later calls of `learn` will see no change, so the cache must be cleared here: tokens of a removed key
             // must not survive in it.
-            self.verifier.forget();
+            self.verifier.clear_cache();
         }
         Ok(changed)
     }
@@ -342,9 +342,9 @@ impl Issuer {
     /// Creates a new key with its certificate.
     fn create_key(&self, identity: &NodeIdentity, now: UnixTime) -> Result<SigningKey, IssueError> {
         let files = self.identity.files();
-        let ca = Ca::load(&files.ca_cert, &files.ca_key).map_err(IssueError::NotHere)?;
-        ca.check(identity.cluster_id(), now).map_err(IssueError::NotHere)?;
-        let to_error = |error: rcgen::Error| IssueError::Make(error.to_string());
+        let ca = Ca::load(&files.ca_cert, &files.ca_key).map_err(IssueError::NoCa)?;
+        ca.check(identity.cluster_id(), now).map_err(IssueError::NoCa)?;
+        let to_error = |error: rcgen::Error| IssueError::Signing(error.to_string());
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(to_error)?;
         let own = identity.spiffe();
         let request = LeafRequest {
@@ -354,7 +354,7 @@ impl Issuer {
             vouchers: Vec::new(),
             validity: Validity::lasting(now, self.signer_ttl),
         };
-        let leaf = ca.certify(&request, &pair.subject_public_key_info()).map_err(IssueError::NotHere)?;
+        let leaf = ca.certify(&request, &pair.subject_public_key_info()).map_err(IssueError::NoCa)?;
         let mut chain = vec![leaf.to_vec()];
         chain.extend(ca.chain().iter().map(|der| der.to_vec()));
         let stored = StoredSigner {
@@ -364,7 +364,7 @@ impl Issuer {
         };
         p2p_types::info!(ttl_seconds = self.signer_ttl.as_secs(), "made a new token signer");
         SigningKey::read(stored, identity, now).ok_or_else(|| {
-            IssueError::Make("the CA's certificate is not one that this node trusts".to_owned())
+            IssueError::Signing("the CA's certificate is not one that this node trusts".to_owned())
         })
     }
 
@@ -390,7 +390,7 @@ impl Issuer {
         new: &NewAccessToken,
         delegation: &super::Delegation,
         now: UnixTime,
-    ) -> Result<(String, Issued), IssueError> {
+    ) -> Result<(String, IssuedToken), IssueError> {
         if self.keys().is_empty() {
             self.rotate(now)?;
         }
@@ -414,7 +414,7 @@ impl Issuer {
         let own = self.identity.current();
         let issuer = own.spiffe().clone();
         let mut id = [0; 16];
-        aws_lc_rs::rand::fill(&mut id).map_err(|error| IssueError::Make(error.to_string()))?;
+        aws_lc_rs::rand::fill(&mut id).map_err(|error| IssueError::Signing(error.to_string()))?;
         let jti: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
         // No `nbf`: nodes whose clock is behind the coordinator's would refuse new tokens.
         let claims = Claims {
@@ -434,10 +434,10 @@ impl Issuer {
         header.typ = Some(TYPE.to_owned());
         header.kid = Some(key.kid.clone());
         let token =
-            encode(&header, &claims, &key.key).map_err(|error| IssueError::Make(error.to_string()))?;
+            encode(&header, &claims, &key.key).map_err(|error| IssueError::Signing(error.to_string()))?;
         if token.len() > MAX_TOKEN_BYTES {
             return Err(IssueError::TooLarge(token.len()));
         }
-        Ok((token, Issued { kid: key.kid.clone(), issuer: issuer.clone(), jti, issued_at, expires_at }))
+        Ok((token, IssuedToken { kid: key.kid.clone(), issuer: issuer.clone(), jti, issued_at, expires_at }))
     }
 }

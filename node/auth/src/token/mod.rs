@@ -34,7 +34,7 @@ pub mod verifier;
 pub use claims::claimed_id;
 pub(crate) use claims::{Parts, claimed_subject};
 pub use delegation::Delegation;
-pub use issuer::{IssueError, Issuer, KeepSigners, NewAccessToken, StoredSigner};
+pub use issuer::{IssueError, Issuer, NewAccessToken, SignerStore, StoredSigner};
 pub use refusal::TokenRefusal;
 pub use signers::{SignerFile, Signers, follow};
 pub use verifier::{AccessToken, Verifier};

@@ -355,7 +355,7 @@ pub async fn follow(
         let current = view.borrow_and_update().clone();
         if verifier.signers().learn(&current, &identity.current().trust(), UnixTime::now()) {
             // Tokens of a removed key must not survive in the cache.
-            verifier.forget();
+            verifier.clear_cache();
         }
         let chains = verifier.signers().chains();
         if chains != saved {

@@ -77,7 +77,7 @@ impl AccessToken {
     }
 
     /// The minters for a token that is issued with this one.
-    pub fn minters_below(&self) -> Vec<Minter> {
+    pub fn minters_for_child(&self) -> Vec<Minter> {
         let lineage = self.lineage().map(|(holder, issued_at, signer)| Minter {
             holder: holder.clone(),
             issued_at,
@@ -184,7 +184,7 @@ impl Verifier {
     }
 
     /// Clears the cache, so that every token is verified again. Call it when something is revoked.
-    pub fn forget(&self) {
+    pub fn clear_cache(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.cache.clear();
     }

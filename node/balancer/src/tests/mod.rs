@@ -32,7 +32,7 @@ fn chosen(all: &[(f64, CircuitStatus)], near: usize, tried: &[usize]) -> Vec<usi
     let mut rng = StdRng::seed_from_u64(7);
     let mut counts = vec![0; all.len()];
     for _ in 0..1000 {
-        let candidate_at = |index: usize| Candidate { cost: all[index].0, gate: all[index].1 };
+        let candidate_at = |index: usize| Candidate { cost: all[index].0, status: all[index].1 };
         if let Some(index) = remote_tiers(all.len(), near).choose(tried, candidate_at, &mut rng) {
             counts[index] += 1;
         }
@@ -154,7 +154,7 @@ fn a_choice_examines_a_constant_number_of_endpoints() {
     let (tiers, mut looks) = (Tiers { local: 1000, near: 1000, far: 100_000 }, 0);
     let candidate_at = |_| {
         looks += 1;
-        Candidate { cost: 1.0, gate: FREE }
+        Candidate { cost: 1.0, status: FREE }
     };
     tiers.choose(&[], candidate_at, &mut StdRng::seed_from_u64(0));
     assert_eq!(looks, 3 * CHOICES + 1);
@@ -185,15 +185,10 @@ impl Service {
     }
 
     /// The choice, and how often it has looked at an endpoint.
-    fn pick(&mut self, workload: CallKind) -> (usize, usize) {
+    fn pick(&mut self, kind: CallKind) -> (usize, usize) {
         let tiers = Tiers { local: 1, near: 0, far: self.endpoints.len() - 1 };
-        let picker = Picker {
-            method: &self.method,
-            workload,
-            timeout: None,
-            tiers,
-            rotation: &self.method.all_endpoints,
-        };
+        let picker =
+            Picker { method: &self.method, kind, timeout: None, tiers, rotation: &self.method.all_endpoints };
         let looks = std::cell::Cell::new(0);
         let get = |at: usize| {
             looks.set(looks.get() + 1);
@@ -337,7 +332,7 @@ fn an_endpoint_that_restarts_is_back_once_it_is_reached_but_not_one_that_resets_
     let mut service = Service::of(2);
     assert_eq!(service.call(0, 50, None, CallOutcome::Reset), None, "one crash");
     assert_eq!(service.call(0, 5, None, CallOutcome::ConnectFailure), Some(Ejection::Unreachable));
-    assert_eq!(service.endpoints[0].reached(), Some(Change::Restored));
+    assert_eq!(service.endpoints[0].reached(), Some(CircuitChange::Restored));
     assert!((0..10).all(|_| service.pick(CallKind::Unary).0 == 0));
     let ejections = [(); 5].map(|()| service.call(0, 1, None, CallOutcome::Reset));
     assert_eq!(ejections[4], Some(Ejection::Broken));
@@ -358,7 +353,7 @@ proptest! {
     ) {
         let tried: Vec<usize> = tried.into_iter().filter(|index| *index < all.len()).collect();
         let tiers = remote_tiers(all.len(), near);
-        let candidate_at = |index: usize| Candidate { cost: f64::from(all[index].0), gate: all[index].1 };
+        let candidate_at = |index: usize| Candidate { cost: f64::from(all[index].0), status: all[index].1 };
         let untried: BTreeSet<usize> = (0..all.len()).filter(|index| !tried.contains(index)).collect();
         let is_shut = |index: &usize| matches!(all[*index].1, CircuitStatus::Open { .. });
         let Some(index) = tiers.choose(&tried, candidate_at, &mut StdRng::seed_from_u64(seed)) else {

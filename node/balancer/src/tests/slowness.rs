@@ -41,7 +41,7 @@ impl Pair {
         for _ in 0..100 {
             let picker = Picker {
                 method: &self.method,
-                workload: CallKind::Unary,
+                kind: CallKind::Unary,
                 timeout: None,
                 tiers: remote_tiers(2, 0),
                 rotation: &self.method.all_endpoints,

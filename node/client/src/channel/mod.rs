@@ -21,7 +21,7 @@ use entries::Entries;
 use http::{HeaderMap, Request, Response, header::AUTHORIZATION};
 use p2p_transport::{
     connection::{OutboundRequest, ResponseBody},
-    outgoing::{Ahead, Outgoing},
+    outgoing::{Outgoing, Prefetch},
     pool::Pool,
     replay::is_refusal,
     status::readable,
@@ -165,7 +165,7 @@ async fn call(
         request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.header().clone());
     }
     let is_tcp = request.extensions().get::<IsConnection>().is_some();
-    let mut call = Outgoing::of(Box::new(request), Ahead::WhatHasArrived).await;
+    let mut call = Outgoing::of(Box::new(request), Prefetch::Available).await;
     let mut endpoint = &entries.options.endpoint;
     // Each node once, plus one attempt because the first may have closed an idle connection.
     for _ in 0..=entries.len() {
@@ -195,7 +195,7 @@ async fn call(
             },
             Err(error) => (error, true),
         };
-        let can_resend = unprocessed && call.again();
+        let can_resend = unprocessed && call.rewind();
         // A reset concerns only this call, so the connection stays, unless the call is to be repeated elsewhere.
         if can_resend || !error.is_reset() {
             Entries::leave(&pool, &open);

@@ -62,7 +62,7 @@ pub enum ConnectError {
         refused_by_node: bool,
         /// The cause, if p2pctl handles it specially.
         #[doc(hidden)]
-        distrust: Option<Distrust>,
+        distrust: Option<CertificateRejection>,
     },
     /// TCP has connected, but the TLS handshake got no response in time.
     #[error("cannot reach {endpoint}: {STALLED}")]
@@ -82,7 +82,7 @@ pub enum ConnectError {
 
 /// Why one side of a handshake does not accept the other's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Distrust {
+pub enum CertificateRejection {
     /// The node refuses the client's certificate as revoked.
     Revoked,
     /// The node's certificate is from a CA that the client does not trust.
@@ -349,7 +349,7 @@ fn refused_by_node(alert: &str, endpoint: &Endpoint) -> ConnectError {
         _ => alert,
     };
     let sentence = format!("{endpoint} refused the TLS connection: {explanation}");
-    let distrust = (alert == "CertificateRevoked").then_some(Distrust::Revoked);
+    let distrust = (alert == "CertificateRevoked").then_some(CertificateRejection::Revoked);
     ConnectError::Tls { endpoint: endpoint.clone(), sentence, refused_by_node: true, distrust }
 }
 
@@ -364,11 +364,11 @@ fn is_of_other_ca(reason: &CertificateError) -> bool {
     matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature)
 }
 
-fn distrust_of(reason: &CertificateError) -> Option<Distrust> {
+fn distrust_of(reason: &CertificateError) -> Option<CertificateRejection> {
     if matches!(reason, CertificateError::NotValidForNameContext { .. }) {
-        return Some(Distrust::WrongName);
+        return Some(CertificateRejection::WrongName);
     }
-    is_of_other_ca(reason).then_some(Distrust::OtherCa)
+    is_of_other_ca(reason).then_some(CertificateRejection::OtherCa)
 }
 
 /// The host name or address in webpki's notation of a subject's alternative name.

@@ -59,10 +59,13 @@ fn a_failed_handshake_keeps_the_cause_that_callers_act_on() {
         presented: Vec::new(),
     };
     for (tls, expected) in [
-        (rustls::Error::AlertReceived(AlertDescription::CertificateRevoked), Some(Distrust::Revoked)),
+        (
+            rustls::Error::AlertReceived(AlertDescription::CertificateRevoked),
+            Some(CertificateRejection::Revoked),
+        ),
         (rustls::Error::AlertReceived(AlertDescription::UnknownCA), None),
-        (CertificateError::UnknownIssuer.into(), Some(Distrust::OtherCa)),
-        (wrong_name.into(), Some(Distrust::WrongName)),
+        (CertificateError::UnknownIssuer.into(), Some(CertificateRejection::OtherCa)),
+        (wrong_name.into(), Some(CertificateRejection::WrongName)),
         (CertificateError::Expired.into(), None),
     ] {
         let error = connect_error(&wrapped(tls), &endpoint());

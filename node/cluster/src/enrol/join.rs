@@ -2,7 +2,7 @@
 
 use super::source::SourceError;
 use crate::seed::resolve;
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_identity::{
     EnrolledError, JoinToken, Joining, NotTheCoordinator, PinnedCoordinator, UnfitToken, UnixTime, WriteError,
 };
@@ -224,7 +224,8 @@ async fn request_at(
     let retryable = |message: String| AttemptError::Retryable { message, retry_after: None };
     let verifier = PinnedCoordinator::new(token);
     let config = verifier.client_config().map_err(|error| AttemptError::Fatal(error.to_string()))?;
-    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
+    let dialled =
+        tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &LiveConnections::default())).await;
     let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
     let connection = match (dialled, verifier.take_refusal()) {
         (Ok(connection), _) => connection,

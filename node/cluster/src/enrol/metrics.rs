@@ -1,6 +1,6 @@
 //! Metrics of enrolments and renewals.
 
-use super::{refusal::Refusal, renew::RESULT_LABELS, store::MAX_TOKENS};
+use super::{refusal::EnrolRefusal, renew::RESULT_LABELS, store::MAX_TOKENS};
 use p2p_identity::UnixTime;
 use p2p_telemetry::Metrics;
 use prometheus_client::{
@@ -22,7 +22,8 @@ pub(super) struct EnrolMetrics {
 
 impl EnrolMetrics {
     pub(super) fn register(metrics: &Metrics) -> Self {
-        let results = ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(Refusal::LABELS);
+        let results =
+            ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(EnrolRefusal::LABELS);
         metrics.constant(
             "join_tokens_limit",
             "Maximum number of stored join tokens; expired ones are removed after a day",

@@ -42,11 +42,13 @@ mod source;
 pub mod store;
 pub mod token;
 
-pub use coordinator::{Enrolment, IssuePolicy, Issuing, NewToken, RecoverRequest, RenewRequest, Request};
+pub use coordinator::{
+    Enrolment, EnrolmentSetup, IssuePolicy, NewToken, RecoverRequest, RenewRequest, Request,
+};
 pub use join::{JoinError, join};
 pub use metrics::{CaMetrics, RenewalMetrics};
 pub use recover::{Recovery, recover};
-pub use refusal::Refusal;
+pub use refusal::EnrolRefusal;
 pub use reissue::CaRenewer;
 pub use renew::{RenewError, Renewal, Renewer, resolve_all};
 pub use rotation::{Rotation, RotationFile};

@@ -9,10 +9,10 @@ use super::renew::{
     AttemptError, FailedAttempts, RenewError, Renewal, RenewalKind, issue_own, own_names, resolve_all,
     response_of,
 };
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_config::SeedAddress;
 use p2p_identity::{
-    Enrolled, IdentityFiles, NodeIdentity, RenewalKey, San, UnixTime, kept, recovery_message,
+    Enrolled, IdentityFiles, NodeIdentity, RenewalKey, San, UnixTime, recovery_message, retained,
 };
 use p2p_peer::{DIAL_TIMEOUT, DialError, dial};
 use p2p_proto::v1::{RecoverRequest, enrollment_service_client::EnrollmentServiceClient};
@@ -35,7 +35,7 @@ pub(super) async fn request_recovery(
     let current = expired.clone();
     let files = files.clone();
     if let Some(predecessor) =
-        tokio::task::spawn_blocking(move || kept::newer_than(&files, &current, UnixTime::now())).await?
+        tokio::task::spawn_blocking(move || retained::newer_than(&files, &current, UnixTime::now())).await?
     {
         match request_with_proof(&predecessor, csr, addresses).await {
             Err(RenewError::Refused { .. }) => {}
@@ -72,7 +72,8 @@ async fn request_at(
     config: Arc<rustls::ClientConfig>,
     request: RecoverRequest,
 ) -> Result<Enrolled, AttemptError> {
-    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &Live::default())).await;
+    let dialled =
+        tokio::time::timeout(DIAL_TIMEOUT, dial(address, config, &LiveConnections::default())).await;
     let dialled = dialled.unwrap_or(Err(DialError::Timeout { address }));
     let connection = dialled.map_err(|error| AttemptError::Retryable(error.to_string()))?;
     response_of(address, EnrollmentServiceClient::new(connection.channel()).recover(request)).await
@@ -134,7 +135,7 @@ pub async fn recover(recovery: Recovery) -> Result<RenewalKind, RenewError> {
         }
         tokio::time::sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
     };
-    let renewal = Renewal { key, response, how: RenewalKind::Recovered };
+    let renewal = Renewal { key, response, kind: RenewalKind::Recovered };
     let install = move || renewal.install(&files, &expired, None, UnixTime::now());
     Ok(tokio::task::spawn_blocking(install).await??)
 }

@@ -17,7 +17,7 @@ pub(crate) const GENERIC_RECOVERY_RESPONSE: &str =
 
 /// Why no certificate was issued. A token can still be redeemed unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum EnrolRefusal {
     /// This node has no such token: it never created it, or forgot it long after its expiry.
     #[error("this node created no such join token")]
     Unknown,
@@ -144,7 +144,7 @@ pub enum Refusal {
     Interrupted,
 }
 
-impl Refusal {
+impl EnrolRefusal {
     /// The label value in metrics.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {

@@ -21,7 +21,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// The longest delay between two checks of the CA.
-const LOOK: Duration = Duration::from_secs(60 * 60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The longest delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for a response.
@@ -49,7 +49,7 @@ impl CaRenewer {
         let this = Arc::new(self);
         loop {
             let mut delay = match this.clone().reissue_if_due().await {
-                Ok(()) => LOOK,
+                Ok(()) => CHECK_INTERVAL,
                 Err(error) => {
                     p2p_types::warn!(error, "this coordinator's own CA could not be reissued; trying again");
                     RETRY_DELAY
@@ -74,7 +74,7 @@ impl CaRenewer {
     async fn time_left(&self) -> Option<Duration> {
         let key = self.identity.files().ca_key.clone();
         let not_after = blocking(move || authority::issuer_not_after(&key)).await.ok().flatten()?;
-        let left = schedule::left(not_after, UnixTime::now());
+        let left = schedule::time_left(not_after, UnixTime::now());
         if left.is_zero() { None } else { Some(left) }
     }
 
@@ -108,8 +108,8 @@ impl CaRenewer {
             OwnCa::load(self.identity.files(), identity.spiffe(), now).map_err(|error| error.to_string())?;
         self.metrics.set_renewal_time(own.as_ref().map(OwnCa::renewal_time));
         let Some(own) = own else { return Ok(None) };
-        let is_due =
-            own.is_old(now) || self.anchors.bundle().is_some_and(|bundle| own.is_below_another(&bundle, now));
+        let is_due = own.is_due_for_reissue(now)
+            || self.anchors.bundle().is_some_and(|bundle| own.is_below_other_root(&bundle, now));
         Ok(if is_due { Some(own) } else { None })
     }
 

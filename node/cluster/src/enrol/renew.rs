@@ -81,7 +81,7 @@ impl RenewError {
                 EnrolledError::File(_)
                 | EnrolledError::PendingKey { .. }
                 | EnrolledError::OtherCa(_)
-                | EnrolledError::Make(_)
+                | EnrolledError::KeyGeneration(_)
                 | EnrolledError::Write(_)
                 | EnrolledError::CaKeyExists(_)
                 | EnrolledError::NoCa
@@ -96,7 +96,7 @@ impl RenewError {
                 | EnrolledError::OtherKey
                 | EnrolledError::OtherNode { .. }
                 | EnrolledError::OtherCoordinator { .. }
-                | EnrolledError::NoGain(_)
+                | EnrolledError::NoImprovement(_)
                 | EnrolledError::Untrusted(_),
             ) => "invalid",
         }
@@ -132,7 +132,7 @@ pub struct Renewal {
     pub(super) key: RenewalKey,
     pub(super) response: Enrolled,
     /// How it was obtained.
-    pub how: RenewalKind,
+    pub kind: RenewalKind,
 }
 
 impl Renewal {
@@ -150,7 +150,7 @@ impl Renewal {
         now: UnixTime,
     ) -> Result<RenewalKind, EnrolledError> {
         self.key.install(files, current, &self.response, root, now)?;
-        Ok(self.how)
+        Ok(self.kind)
     }
 }
 
@@ -177,7 +177,7 @@ impl Renewer {
     /// # Errors
     ///
     /// Why there is no new certificate.
-    pub async fn ask(&self) -> Result<Renewal, RenewError> {
+    pub async fn request(&self) -> Result<Renewal, RenewError> {
         let identity = self.identity.current();
         let files = self.identity.files().clone();
         if identity.spiffe().role == Role::Coordinator {
@@ -189,14 +189,14 @@ impl Renewer {
         let node = identity.spiffe().name.clone();
         let key = tokio::task::spawn_blocking(move || RenewalKey::prepare(&files, &node)).await??;
         let candidates = self.candidates().await;
-        if !identity.certificate().is_in_time(UnixTime::now()) {
+        if !identity.certificate().is_valid_at(UnixTime::now()) {
             let addresses: Vec<SocketAddr> = candidates.iter().map(|candidate| candidate.address).collect();
             let response =
                 recover::request_recovery(&identity, self.identity.files(), key.csr(), &addresses).await?;
-            return Ok(Renewal { key, response, how: RenewalKind::Recovered });
+            return Ok(Renewal { key, response, kind: RenewalKind::Recovered });
         }
         let response = self.renew_at_any(candidates, key.csr()).await?;
-        Ok(Renewal { key, response, how: RenewalKind::Renewed })
+        Ok(Renewal { key, response, kind: RenewalKind::Renewed })
     }
 
     /// Tries the `candidates` in turn, until a coordinator issues a certificate for `csr`.
@@ -298,7 +298,7 @@ pub(super) fn issue_own(
     let certificate = ca.certify(&request, &proven_key(key.csr())?)?;
     let chain = std::iter::once(&certificate).chain(ca.chain()).map(|der| der.to_vec()).collect();
     let response = Enrolled { chain, roots: Vec::new(), ca_chain: Vec::new() };
-    Ok(Renewal { key, response, how: RenewalKind::Renewed })
+    Ok(Renewal { key, response, kind: RenewalKind::Renewed })
 }
 
 /// The names for a coordinator's own certificate: the names in its current certificate, and the `configured` names.

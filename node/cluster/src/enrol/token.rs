@@ -1,6 +1,6 @@
 //! A join token as stored by its coordinator: without the secret, but with the node and certificate of each use.
 
-use super::refusal::Refusal;
+use super::refusal::EnrolRefusal;
 use aws_lc_rs::{
     constant_time::verify_slices_are_equal,
     digest::{Context, SHA256, digest},
@@ -184,15 +184,15 @@ pub(super) enum Redeemable {
 const DUMMY_HASH: [u8; 32] = [0; 32];
 
 /// Checks the secret of a token. Takes the same time for any secret, and even if the token is unknown.
-pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) -> Result<(), Refusal> {
+pub(super) fn check_secret(token: Option<&StoredToken>, secret: &TokenSecret) -> Result<(), EnrolRefusal> {
     let expected = token.map_or(DUMMY_HASH.as_slice(), |token| &token.secret_sha256.0);
     let has_pattern = token.is_some_and(|token| token.node_pattern.is_some());
     let is_equal = verify_slices_are_equal(expected, &hash_secret(secret, has_pattern).0).is_ok();
     if token.is_none() {
-        return Err(Refusal::Unknown);
+        return Err(EnrolRefusal::Unknown);
     }
     if !is_equal {
-        return Err(Refusal::WrongSecret);
+        return Err(EnrolRefusal::WrongSecret);
     }
     Ok(())
 }
@@ -217,19 +217,19 @@ impl StoredToken {
     }
 
     /// What a holder of the secret who has proven possession of `public_key` is entitled to at `now`.
-    pub(super) fn redeem(&self, public_key: &[u8], now: UnixTime) -> Result<Redeemable, Refusal> {
+    pub(super) fn redeem(&self, public_key: &[u8], now: UnixTime) -> Result<Redeemable, EnrolRefusal> {
         let state = self.state(now);
         if state == JoinTokenState::Revoked {
-            return Err(Refusal::Revoked);
+            return Err(EnrolRefusal::Revoked);
         }
         if state == JoinTokenState::Expired {
-            return Err(Refusal::Expired);
+            return Err(EnrolRefusal::Expired);
         }
         let key = hash(public_key);
         if let Some(earlier_use) = self.used.iter().find(|used| used.key_sha256 == key) {
             return Ok(Redeemable::Repeat(Box::new(earlier_use.clone())));
         }
-        if state == JoinTokenState::Used { Err(Refusal::Used) } else { Ok(Redeemable::New) }
+        if state == JoinTokenState::Used { Err(EnrolRefusal::Used) } else { Ok(Redeemable::New) }
     }
 
     /// The token's description for admins at `now`.

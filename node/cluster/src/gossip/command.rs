@@ -8,7 +8,7 @@ use p2p_config::SeedAddress;
 use p2p_gossip::{
     engine::Evidence,
     policy::Revision,
-    record::{OwnRecords, Refusal},
+    record::{OwnRecords, RecordRefusal},
 };
 use p2p_peer::PeerConnection;
 use p2p_proto::v1::{Revocation, RevocationSegment, RevocationSegments, gossip_message::Kind};
@@ -53,11 +53,11 @@ pub(super) enum Command {
         broke: bool,
     },
     /// Publishes this node's own records.
-    Publish { records: Box<OwnRecords>, done: oneshot::Sender<Result<(), Refusal>> },
+    Publish { records: Box<OwnRecords>, done: oneshot::Sender<Result<(), RecordRefusal>> },
     /// Announces to the cluster that this node is shutting down.
-    AnnounceLeaving { done: oneshot::Sender<Result<(), Refusal>> },
+    AnnounceLeaving { done: oneshot::Sender<Result<(), RecordRefusal>> },
     /// Signs, enforces and stores a revocation.
-    Revoke { request: Revoke, done: RevokeResponder },
+    Revoke { request: RevokeRequest, done: RevokeResponder },
     /// Requests the revocations of other coordinators that this coordinator must re-sign.
     Orphaned { left_behind: BTreeSet<NodeId>, done: oneshot::Sender<Vec<Revocation>> },
     /// Requests all statements about evictions and reassigned ids.
@@ -98,7 +98,7 @@ pub(super) struct BundleProcessed {
 
 /// Something to revoke.
 #[derive(Clone, Debug)]
-pub enum Revoke {
+pub enum RevokeRequest {
     /// A token or subject.
     Entry(Revocation),
     /// Bans a node or lifts its ban, overriding all earlier statements.
@@ -121,7 +121,7 @@ pub enum Revoke {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Enforced {
     /// Whether all segments were accepted and are enforced.
-    pub all: bool,
+    pub all_accepted: bool,
     /// How many connections revocations have closed since the last receipt.
     pub connections_closed: u32,
 }

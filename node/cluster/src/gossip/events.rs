@@ -2,7 +2,7 @@
 
 use p2p_gossip::{
     engine::{Event, MemberView},
-    record::Refusal,
+    record::RecordRefusal,
 };
 use p2p_proto::v1::MemberState;
 use p2p_types::{NodeId, log::Throttle};
@@ -12,8 +12,10 @@ type Members = BTreeMap<NodeId, Arc<MemberView>>;
 
 /// Whether the peer `from` has only passed on the records of a member that is gone. Peers keep doing that after the member's
 /// certificate or CA has expired, so the refusal is expected.
-fn is_of_former_member(refusal: &Refusal, from: &NodeId, members: &Members) -> bool {
-    let (Refusal::Untrusted { owner, .. } | Refusal::Evicted { owner }) = refusal else { return false };
+fn is_of_former_member(refusal: &RecordRefusal, from: &NodeId, members: &Members) -> bool {
+    let (RecordRefusal::Untrusted { owner, .. } | RecordRefusal::Evicted { owner }) = refusal else {
+        return false;
+    };
     let is_gone = |member: &Arc<MemberView>| {
         member.evicted || matches!(member.state, MemberState::Down | MemberState::Left)
     };
@@ -41,7 +43,7 @@ pub(super) fn log(event: &Event, members: &Members, throttle: &Throttle) {
                 }
             }
         }
-        Event::Refused { from, refusal, again: false } => {
+        Event::Refused { from, refusal, is_repeated: false } => {
             let is_expected = is_of_former_member(refusal, from, members);
             let Some(count) = throttle.admit((from, refusal.reason(), is_expected)) else { return };
             if is_expected {
@@ -50,7 +52,7 @@ pub(super) fn log(event: &Event, members: &Members, throttle: &Throttle) {
                 p2p_types::warn!(peer.id = %from, error = %refusal, count, "records refused");
             }
         }
-        Event::Refused { from, refusal, again: true } => {
+        Event::Refused { from, refusal, is_repeated: true } => {
             p2p_types::debug!(peer.id = %from, error = %refusal, "records refused again");
         }
         Event::RevocationsRefused { from, refusal } => {

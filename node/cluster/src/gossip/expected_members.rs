@@ -91,9 +91,12 @@ impl SharedExpectations {
         {
             return computed;
         }
-        computed.expected.follow(&view, now, |node, epoch| self.is_dismissed(node, epoch));
+        computed.expected.update_from(&view, now, |node, epoch| self.is_dismissed(node, epoch));
         // Once the time for booting is over, a member that the view still lacks is treated as down.
-        for node in computed.expected.give_up(|node| !is_booting && !view.members.contains_key(node), now) {
+        for node in computed
+            .expected
+            .mark_unheard_as_down(|node| !is_booting && !view.members.contains_key(node), now)
+        {
             p2p_types::warn!(member = %node, "a member from before this node's start has not returned");
         }
         computed.valid = now..computed.expected.next_deadline(now);
@@ -136,7 +139,7 @@ impl SharedExpectations {
     }
 
     /// Updates the list as the cluster changes, and saves it. Never returns.
-    pub async fn keep(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut view = self.view.clone();
         loop {
             let members = u32::try_from(view.borrow_and_update().members.len()).unwrap_or(u32::MAX);
@@ -151,7 +154,7 @@ impl SharedExpectations {
     pub async fn save(self: &Arc<Self>) -> bool {
         let this = self.clone();
         let save = move || {
-            this.file.expect(|| {
+            this.file.save_expected(|| {
                 let expected = &mut this.current().expected;
                 expected.is_unsaved = false;
                 expected.to_save(&this.own)

@@ -11,10 +11,10 @@ use super::{
 use crate::enrol::resolve_all;
 use p2p_config::SeedAddress;
 use p2p_gossip::{
-    engine::{Evidence, HeldPolicy, View},
+    engine::{Evidence, PolicyVersions, View},
     membership::LifeId,
     policy::Revision,
-    record::{OwnRecords, Refusal},
+    record::{OwnRecords, RecordRefusal},
 };
 use p2p_peer::PeerPool;
 use p2p_proto::v1::GossipFrame;
@@ -29,7 +29,7 @@ use tonic::Streaming;
 #[derive(Clone, Debug, Default)]
 pub struct PolicyStatus {
     /// The versions that gossip holds.
-    pub held: HeldPolicy,
+    pub versions: PolicyVersions,
     /// Whether all seeds have been dialled in vain.
     pub seeds_failed: bool,
 }
@@ -144,7 +144,7 @@ impl Gossip {
     }
 
     /// The evidence behind the state of `node`, oldest first; empty once gossip has ended.
-    pub async fn why(&self, node: NodeId) -> Vec<Arc<Evidence>> {
+    pub async fn evidence(&self, node: NodeId) -> Vec<Arc<Evidence>> {
         let (done, response) = oneshot::channel();
         self.commands.send(Command::GetEvidence { node, done }).await;
         response.await.unwrap_or_default()
@@ -185,7 +185,7 @@ impl Gossip {
     /// # Errors
     ///
     /// When every receiver would refuse the records.
-    pub async fn publish(&self, records: OwnRecords) -> Result<(), Refusal> {
+    pub async fn publish(&self, records: OwnRecords) -> Result<(), RecordRefusal> {
         let (done, response) = oneshot::channel();
         self.commands.send(Command::Publish { records: Box::new(records), done }).await;
         response.await.unwrap_or(Ok(()))
@@ -211,7 +211,7 @@ impl Gossip {
     /// # Errors
     ///
     /// As [`Self::publish`].
-    pub async fn announce_leaving(&self) -> Result<(), Refusal> {
+    pub async fn announce_leaving(&self) -> Result<(), RecordRefusal> {
         let (done, response) = oneshot::channel();
         self.commands.send(Command::AnnounceLeaving { done }).await;
         response.await.unwrap_or(Ok(()))

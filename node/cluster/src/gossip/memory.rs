@@ -21,20 +21,20 @@ const FORGOTTEN_MAX: usize = MEMBERS_MAX / 2;
 /// How long new members are collected before they are saved.
 const COLLECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the address of a forgotten member is kept.
-const FORGOTTEN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const FORGOTTEN_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 type LocalAddresses = BTreeMap<NodeId, SocketAddr>;
 
 /// Saves the members of a cluster to disk.
 #[derive(Clone, Debug)]
-pub struct Memory {
+pub struct MemberSaver {
     file: Arc<GossipFile>,
     own: NodeId,
     view: watch::Receiver<Arc<View>>,
     on_lan: watch::Receiver<LocalAddresses>,
 }
 
-impl Memory {
+impl MemberSaver {
     /// Saves the members of `view` except `own` to `file`.
     pub fn new(file: Arc<GossipFile>, own: NodeId, view: watch::Receiver<Arc<View>>) -> Self {
         Self { file, own, view, on_lan: watch::Sender::default().subscribe() }
@@ -46,7 +46,7 @@ impl Memory {
     }
 
     /// Saves the members once per `interval` if they have changed, and soon after meeting a new member. Never returns.
-    pub async fn keep(self, interval: Duration) {
+    pub async fn run(self, interval: Duration) {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
@@ -96,9 +96,10 @@ impl Memory {
         let mut on_lan = still_on_lan(&self.view.borrow(), file.local_addresses());
         on_lan.extend(self.on_lan.borrow().clone());
         // `|` does not short-circuit, so both lists are saved.
-        let saved =
-            tokio::task::spawn_blocking(move || Ok(file.remember(members)? | file.remember_local(on_lan)?))
-                .await;
+        let saved = tokio::task::spawn_blocking(move || {
+            Ok(file.save_members(members)? | file.save_local_addresses(on_lan)?)
+        })
+        .await;
         if let Some(error) = save_error(saved) {
             p2p_types::error!(error, "the members could not be saved; trying again");
         }
@@ -180,14 +181,14 @@ fn entries_of(node: &NodeId, member: &MemberView, share: usize) -> Vec<KnownMemb
         .collect()
 }
 
-/// A forgotten member is looked for until [`FORGOTTEN_KEPT`] after the first save without it.
+/// A forgotten member is looked for until [`FORGOTTEN_RETENTION`] after the first save without it.
 fn trim_forgotten(mut forgotten: Vec<KnownMember>, unix_s: u64) -> Vec<KnownMember> {
     for entry in &mut forgotten {
         if entry.forgotten_at == 0 {
             entry.forgotten_at = unix_s;
         }
     }
-    forgotten.retain(|entry| unix_s.saturating_sub(entry.forgotten_at) < FORGOTTEN_KEPT.as_secs());
+    forgotten.retain(|entry| unix_s.saturating_sub(entry.forgotten_at) < FORGOTTEN_RETENTION.as_secs());
     if forgotten.len() > FORGOTTEN_MAX {
         // The choice is random, so that no kind of name can crowd out the others.
         forgotten.shuffle(&mut rand::rng());

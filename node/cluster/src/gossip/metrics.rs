@@ -183,7 +183,7 @@ impl GossipMetrics {
             refused: metrics.counters("gossip_refused", "Frames and states refused by reason", REFUSALS.map(|reason| ReasonLabels { reason })),
             renewals: metrics.create("gossip_identity_renewals", "Times this node was declared down while it was alive"),
             conflicts: metrics.create("gossip_identity_conflicts", "Times another live process was found using this node's id"),
-            evidence: metrics.counters("member_evidence", "Evidence for or against members by reason; many refuted suspicions point to a slow network or busy hosts", Reason::WORDS.map(|reason| ReasonLabels { reason })),
+            evidence: metrics.counters("member_evidence", "Evidence for or against members by reason; many refuted suspicions point to a slow network or busy hosts", Reason::LABELS.map(|reason| ReasonLabels { reason })),
             differs: metrics.create_in(Unit::Seconds, "gossip_difference", "How long every comparison with other nodes has found differences; minutes mean that updates do not arrive here"),
             late: metrics.create("gossip_late_wakeups", "Times this node woke at least 0.1 s late and therefore suspected nobody; many mean that its host is too busy"),
             local_health: metrics.create("gossip_local_health", "Lifeguard's health score of this node: 0 is healthy; near 8, its own host or network is the problem, not its peers"),

@@ -49,13 +49,13 @@ mod task;
 mod too_old;
 mod zones;
 
-pub use command::{Enforced, Revoke};
+pub use command::{Enforced, RevokeRequest};
 pub(crate) use expected_members::SharedExpectations;
 pub use handle::{Gossip, PolicyStatus};
 pub use keyring::NodeKeyring;
-pub use memory::Memory;
+pub use memory::MemberSaver;
 pub use metrics::GossipCost;
 pub use receipt::Receipt;
-pub use setup::{GossipSetup, Revoking};
+pub use setup::{GossipSetup, RevocationSetup};
 pub use stream::Accepted;
 pub use task::spawn;

@@ -1,13 +1,13 @@
 //! Eviction receipts: every live member is notified of an eviction directly, and confirms that it enforces the eviction.
 
 use super::{
-    command::Revoke,
+    command::RevokeRequest,
     frame::Outgoing,
     handle::Gossip,
     metrics::{FrameSize, GossipMetrics},
 };
 use futures_util::{StreamExt as _, stream};
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_gossip::engine::{MemberView, View};
 use p2p_peer::{PeerConnection, PeerPool};
 use p2p_proto::v1::{
@@ -73,7 +73,7 @@ impl Gossip {
     /// As [`Self::revoke`].
     pub async fn revoke_and_notify(
         &self,
-        request: Revoke,
+        request: RevokeRequest,
         dependants: &[NodeId],
     ) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
         let view = self.view.borrow().clone();
@@ -81,7 +81,7 @@ impl Gossip {
             dependants.iter().filter_map(|node| view.members.get(node)?.address).collect();
         let config = self.pool.identity().current().peer_client_config();
         // The ban closes all connections that the node has registered, so these connections get a registry of their own.
-        let exempt = Live::default();
+        let exempt = LiveConnections::default();
         let connections: Vec<_> = stream::iter(addresses)
             .map(|address| p2p_peer::dial(address, config.clone(), &exempt))
             .buffer_unordered(CONCURRENCY)

@@ -1,6 +1,6 @@
 //! Signs the retirements that members announce, at a coordinator.
 
-use super::{Gossip, Revoke};
+use super::{Gossip, RevokeRequest};
 use p2p_gossip::engine::retirement::Retirements;
 use p2p_identity::UnixTime;
 use p2p_types::MonotonicTime;
@@ -25,7 +25,7 @@ impl Gossip {
                 |node, epoch| self.expected_members.is_dismissed(node, epoch),
             );
             for notice in due {
-                match self.revoke(Revoke::Entry(notice.entry(UnixTime::now().as_secs()))).await {
+                match self.revoke(RevokeRequest::Entry(notice.entry(UnixTime::now().as_secs()))).await {
                     Ok(_) => p2p_types::info!(?notice, "a member's retirement is signed"),
                     Err(error) => {
                         p2p_types::warn!(?notice, %error, "a member's retirement could not be signed")

@@ -2,7 +2,7 @@
 //! command to that task, and wait for its response.
 
 use super::{
-    command::{Command, Enforced, Revoke},
+    command::{Command, Enforced, RevokeRequest},
     frame,
     handle::Gossip,
     inbox::InboxPermit,
@@ -21,7 +21,7 @@ impl Gossip {
     /// # Errors
     ///
     /// [`Reason::Precondition`] if this node is not a coordinator, [`Reason::Internal`] if the disk write fails.
-    pub async fn revoke(&self, request: Revoke) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
+    pub async fn revoke(&self, request: RevokeRequest) -> Result<Vec<Arc<RevocationSegment>>, Fault> {
         let (done, response) = oneshot::channel();
         self.commands.send(Command::Revoke { request, done }).await;
         response.await.unwrap_or_else(|_stopped| Err(stopped()))
@@ -44,7 +44,7 @@ impl Gossip {
         self.commands.send(Command::Orphaned { left_behind: left_behind.clone(), done }).await;
         let orphaned = response.await.map_err(|_stopped| stopped())?;
         for batch in orphaned.chunks(MAX_ENTRIES) {
-            let signed = batch.iter().map(|entry| self.revoke(Revoke::Entry(entry.clone())));
+            let signed = batch.iter().map(|entry| self.revoke(RevokeRequest::Entry(entry.clone())));
             futures_util::future::try_join_all(signed).await?;
         }
         if !orphaned.is_empty() {
@@ -95,7 +95,7 @@ impl Gossip {
     /// # Errors
     ///
     /// [`Reason::ShuttingDown`].
-    pub async fn closed_here(&self) -> Result<u32, Fault> {
+    pub async fn take_closed_connections(&self) -> Result<u32, Fault> {
         let receipt = self.request_empty_receipt().await?;
         Ok(receipt.connections_closed)
     }

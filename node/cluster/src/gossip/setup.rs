@@ -36,18 +36,18 @@ pub struct GossipSetup {
     /// The file that stores the epoch, and the members' addresses.
     pub file: Arc<GossipFile>,
     /// The revocations and their storage.
-    pub revoking: Revoking,
+    pub revoking: RevocationSetup,
 }
 
 /// What gossip needs to enforce and persist revocations.
 #[derive(Debug)]
-pub struct Revoking {
+pub struct RevocationSetup {
     /// The revocations that are enforced.
     pub table: Arc<Revocations>,
     /// Writes revocations to disk.
     pub writer: RevocationWriter,
     /// The revocations that were on disk at the start.
-    pub kept: StoredRevocations,
+    pub stored: StoredRevocations,
     /// The delay between saves.
     pub autosave: Duration,
 }

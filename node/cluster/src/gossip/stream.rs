@@ -75,7 +75,7 @@ impl Streams {
     ) -> Result<Link, LinkError> {
         let peer = connection.node.clone();
         // When the connection breaks, the status only says that the call was cancelled.
-        let stream_error = |status: Status| match connection.why_broken() {
+        let stream_error = |status: Status| match connection.broken_reason() {
             Some(reason) => LinkError::Broken { peer: peer.clone(), reason: reason.to_owned() },
             None => LinkError::Stream { peer: peer.clone(), status },
         };

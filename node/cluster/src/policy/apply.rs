@@ -4,7 +4,7 @@ use super::PolicyStore;
 use bytes::Bytes;
 use p2p_config::policy::NO_RULES;
 use p2p_gossip::{
-    engine::{HeldPolicy, View},
+    engine::{PolicyVersions, View},
     policy::{PolicyRefusal, Revision},
 };
 use p2p_identity::NodeIdentity;
@@ -63,7 +63,7 @@ impl PolicyStore {
     ) -> Result<Arc<Revision>, Fault> {
         let mut stored = self.stored.lock().await;
         let view = self.gossip.view().borrow().clone();
-        let HeldPolicy { current, offered, .. } = self.gossip.policy().borrow().held.clone();
+        let PolicyVersions { current, offered, .. } = self.gossip.policy().borrow().versions.clone();
         let own_version = current.as_ref().map_or(0, |current| current.content.version);
         let newest_version = own_version.max(highest_announced(&view, |role| role == Role::Coordinator));
         if let (Change::Document(document), Some(current)) = (&change, &current)

@@ -2,7 +2,7 @@
 
 use super::history::History;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use p2p_gossip::{engine::HeldPolicy, policy::Revision, record::Keyring};
+use p2p_gossip::{engine::PolicyVersions, policy::Revision, record::Keyring};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::SignedPolicy;
 use prost::Message as _;
@@ -56,19 +56,19 @@ impl PolicyFile {
     }
 
     /// Takes the stored versions out of this struct. Returns no versions if the checksum does not match.
-    pub(super) fn take(&mut self, keyring: &dyn Keyring) -> HeldPolicy {
+    pub(super) fn take(&mut self, keyring: &dyn Keyring) -> PolicyVersions {
         let decode = |text: &String| {
             let signed = SignedPolicy::decode(&*STANDARD.decode(text).ok()?).ok()?;
             Revision::decode(signed, keyring).ok().map(Arc::new)
         };
-        let Some(stored) = self.stored.take() else { return HeldPolicy::default() };
+        let Some(stored) = self.stored.take() else { return PolicyVersions::default() };
         if stored.sha256 != checksum(&stored.policy, keyring) {
-            return HeldPolicy::default();
+            return PolicyVersions::default();
         }
-        HeldPolicy {
+        PolicyVersions {
             current: decode(&stored.policy),
             discarded: stored.discarded.as_ref().and_then(decode),
-            ..HeldPolicy::default()
+            ..PolicyVersions::default()
         }
     }
 

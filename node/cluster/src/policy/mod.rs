@@ -4,7 +4,7 @@
 //! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
 //! ```
 //!
-//! A node that may lack a policy closes its user services; [`Wait`] and `reason_to_close` say when.
+//! A node that may lack a policy closes its user services; [`PolicyWait`] and `reason_to_close` say when.
 
 mod apply;
 mod file;
@@ -22,7 +22,7 @@ use apply::VerifiedSignature;
 use marker::{Marker, MarkerFiles};
 use p2p_auth::{PolicyState, revocation::Revocations};
 use p2p_gossip::{
-    engine::{HeldPolicy, View},
+    engine::{PolicyVersions, View},
     policy::Revision,
 };
 use p2p_identity::IdentityStore;
@@ -46,7 +46,7 @@ const UPKEEP_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a node without a stored policy waits to learn whether its cluster has a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum PolicyWait {
     /// The node does not wait: it has no cluster, or its wait is over.
     No,
     /// Until a member responds, or the seeds have failed or timed out.
@@ -57,7 +57,7 @@ pub enum Wait {
 
 /// Which policy this node enforces, or why its user services are closed.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Standing {
+pub struct EnforcementStatus {
     /// The version that the node enforces.
     pub enforced: Option<PolicyStamp>,
     /// Why its user services are closed, if they are.
@@ -83,7 +83,7 @@ pub struct PolicyStore {
     file: PolicyFile,
     /// The version on disk. Locked while the file is written, and for a whole apply.
     stored: Mutex<Option<PolicyStamp>>,
-    standing: watch::Sender<Standing>,
+    enforcement_status: watch::Sender<EnforcementStatus>,
     version: Gauge,
     closed: Gauge,
 }
@@ -92,7 +92,7 @@ pub struct PolicyStore {
 #[derive(Default)]
 struct RunState {
     /// The versions that gossip had in the last round.
-    previous: HeldPolicy,
+    previous: PolicyVersions,
     /// When the user services close, unless the policy arrives first.
     closes_at: Option<Instant>,
     /// Whether the last attempt to store the policy failed.
@@ -119,7 +119,7 @@ impl PolicyStore {
         let version_before_start =
             tokio::task::spawn_blocking(move || files.read(&roots)).await.unwrap_or(Some(0));
         let keyring = NodeKeyring(identity);
-        let HeldPolicy { current, discarded, .. } = file.take(&keyring);
+        let PolicyVersions { current, discarded, .. } = file.take(&keyring);
         let stored = Mutex::new(current.as_ref().map(|revision| revision.stamp.clone()));
         // The discarded version is adopted first, so that the engine detects the conflict between the two again.
         for revision in discarded.into_iter().chain(current) {
@@ -130,7 +130,8 @@ impl PolicyStore {
         let closed =
             metrics.create("policy_awaited", "1 while user services are closed for lack of the policy");
         enforcer.enforce(PolicyState::Awaited(STARTING.to_owned()));
-        let standing = watch::Sender::new(Standing { enforced: None, closed: Some(STARTING.to_owned()) });
+        let enforcement_status =
+            watch::Sender::new(EnforcementStatus { enforced: None, closed: Some(STARTING.to_owned()) });
         Arc::new(Self {
             keyring,
             gossip,
@@ -140,26 +141,27 @@ impl PolicyStore {
             version_before_start,
             file,
             stored,
-            standing,
+            enforcement_status,
             version,
             closed,
         })
     }
 
     /// Which policy this node enforces, updated as it changes.
-    pub fn standing(&self) -> watch::Receiver<Standing> {
-        self.standing.subscribe()
+    pub fn enforcement_status(&self) -> watch::Receiver<EnforcementStatus> {
+        self.enforcement_status.subscribe()
     }
 
     /// Waits until the node knows whether there is a policy, but no longer than a seed may take.
     pub async fn started(&self) {
-        let mut standing = self.standing();
-        let known = standing.wait_for(|standing| standing.closed.as_deref() != Some(STARTING));
+        let mut enforcement_status = self.enforcement_status();
+        let known = enforcement_status
+            .wait_for(|enforcement_status| enforcement_status.closed.as_deref() != Some(STARTING));
         tokio::time::timeout(CONTACT_TIMEOUT + UPKEEP_DELAY, known).await.ok();
     }
 
     /// Enforces and stores the versions that gossip delivers, until gossip ends.
-    pub async fn run(self: Arc<Self>, mut wait: Wait) {
+    pub async fn run(self: Arc<Self>, mut wait: PolicyWait) {
         let mut view = self.gossip.view();
         let mut status = self.gossip.policy();
         let mut coordinators = self.gossip.coordinators();
@@ -169,11 +171,11 @@ impl PolicyStore {
             // The view is read first: gossip reports a policy before the members that it came with.
             let has_met_others = view.borrow_and_update().members.len() > 1;
             let known_coordinators = coordinators.borrow_and_update().clone();
-            let PolicyStatus { held: versions, seeds_failed } = status.borrow_and_update().clone();
+            let PolicyStatus { versions, seeds_failed } = status.borrow_and_update().clone();
 
             let gave_up = seeds_failed || started.elapsed() >= CONTACT_TIMEOUT;
-            if has_met_others || (wait == Wait::ForSeeds && gave_up) {
-                wait = Wait::No;
+            if has_met_others || (wait == PolicyWait::ForSeeds && gave_up) {
+                wait = PolicyWait::No;
             }
             if let Some(refusal) = &versions.refusal
                 && versions.refusal != state.previous.refusal
@@ -189,12 +191,14 @@ impl PolicyStore {
             }
 
             let may_sign_again = versions.current.is_some() && self.is_coordinator();
-            let has_upkeep =
-                wait == Wait::ForSeeds || state.store_failed || state.closes_at.is_some() || may_sign_again;
+            let has_upkeep = wait == PolicyWait::ForSeeds
+                || state.store_failed
+                || state.closes_at.is_some()
+                || may_sign_again;
             state.previous = versions;
             let changed = tokio::select! {
                 changed = status.changed() => changed,
-                changed = view.changed(), if wait != Wait::No => changed,
+                changed = view.changed(), if wait != PolicyWait::No => changed,
                 changed = coordinators.changed(), if state.previous.current.is_none() => changed,
                 () = sleep(UPKEEP_DELAY), if has_upkeep => Ok(()),
             };
@@ -212,7 +216,7 @@ impl PolicyStore {
             self.set_state(None, PolicyState::Absent);
             return;
         };
-        let serves_without_policy = *self.standing.borrow() == Standing::default();
+        let serves_without_policy = *self.enforcement_status.borrow() == EnforcementStatus::default();
         if serves_without_policy {
             let closes_at = *state.closes_at.get_or_insert_with(|| Instant::now() + DELIVERY_TIMEOUT);
             if Instant::now() < closes_at {
@@ -259,7 +263,12 @@ impl PolicyStore {
 
     /// Why a node without a policy must not act as if the cluster had no policy; `None` if it may. Only coordinators'
     /// announcements of a policy are trusted: a worker could close all nodes.
-    fn reason_to_close(&self, versions: &HeldPolicy, coordinators: &View, wait: Wait) -> Option<String> {
+    fn reason_to_close(
+        &self,
+        versions: &PolicyVersions,
+        coordinators: &View,
+        wait: PolicyWait,
+    ) -> Option<String> {
         let coordinators = coordinators.members.values().filter(|member| !member.evicted);
         let own = self.keyring.0.current().spiffe().clone();
         let is_announced = coordinators
@@ -273,7 +282,7 @@ impl PolicyStore {
             "its signer is evicted, and no other coordinator has signed it yet"
         } else if is_announced {
             "no member has sent it with a valid signature yet"
-        } else if wait != Wait::No {
+        } else if wait != PolicyWait::No {
             STARTING
         } else {
             return None;
@@ -307,19 +316,19 @@ impl PolicyStore {
     /// `state`.
     fn set_state(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
         let closed = if let PolicyState::Awaited(reason) = &state { Some(reason.clone()) } else { None };
-        let standing = Standing { enforced, closed };
-        self.closed.set(standing.closed.is_some().into());
-        if *self.standing.borrow() == standing {
+        let enforcement_status = EnforcementStatus { enforced, closed };
+        self.closed.set(enforcement_status.closed.is_some().into());
+        if *self.enforcement_status.borrow() == enforcement_status {
             return;
         }
-        if let Some(reason) = standing.closed.as_deref()
+        if let Some(reason) = enforcement_status.closed.as_deref()
             && reason != STARTING
         {
             p2p_types::error!(reason, "user services are closed until this node has the cluster's policy");
         }
-        self.version.set(standing.enforced.as_ref().map_or(0, |stamp| stamp.version.cast_signed()));
+        self.version.set(enforcement_status.enforced.as_ref().map_or(0, |stamp| stamp.version.cast_signed()));
         self.enforcer.enforce(state);
-        self.standing.send_replace(standing);
+        self.enforcement_status.send_replace(enforcement_status);
     }
 
     /// Writes the markers that prove that this node has held `revision`, and adds it to a coordinator's history.

@@ -75,7 +75,7 @@ impl PolicyStore {
 
     /// Whether this node knows that its cluster has had a policy, and enforces no policy.
     fn lacks_policy(&self) -> bool {
-        self.standing.borrow().closed.as_deref().is_some_and(|reason| reason != STARTING)
+        self.enforcement_status.borrow().closed.as_deref().is_some_and(|reason| reason != STARTING)
     }
 
     /// The members that may serve again, including the members that are down or have not been seen since this node started.

@@ -224,7 +224,7 @@ fn parse_loopback(text: &str) -> Result<ListenAddress, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use crate::policy::{Inventory, Offered, check, parse, review};
+    use crate::policy::{Inventory, ProvidedService, check, parse, review};
     use p2p_types::Protocol;
 
     const DB: &str = "{service: db, listen: 15432, nodes: ['web-*']}";
@@ -317,7 +317,8 @@ mod tests {
         assert!(warnings.len() == 1 && warnings[0].contains("policy_listener_ports"), "{warnings:?}");
 
         let methods = Protocol::Http.fixed_methods().unwrap().iter().map(ToString::to_string).collect();
-        let services = [("api".parse().unwrap(), Offered { methods, ..Offered::default() })].into();
+        let services =
+            [("api".parse().unwrap(), ProvidedService { methods, ..ProvidedService::default() })].into();
         let inventory = Inventory { nodes: vec!["a".parse().unwrap()], services, ..Inventory::default() };
         let warnings = |fields: &str| {
             let text = format!("listeners: [{{listen: 18080, nodes: [a], {fields}}}]");

@@ -6,7 +6,7 @@ mod shared_users;
 mod warnings;
 
 pub use listeners::surplus_listener;
-pub use warnings::{Inventory, Offered};
+pub use warnings::{Inventory, ProvidedService};
 pub(crate) use warnings::{odd_subject, undeclared_workload};
 
 use super::{

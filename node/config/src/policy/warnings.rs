@@ -36,14 +36,14 @@ pub struct Inventory {
     /// The members.
     pub nodes: Vec<NodeId>,
     /// The provided services and patterns.
-    pub services: BTreeMap<ServiceName, Offered>,
+    pub services: BTreeMap<ServiceName, ProvidedService>,
     /// The users of workloads, each with the workload's nodes on which that user does not exist.
     pub missing_users: BTreeMap<String, Vec<NodeId>>,
 }
 
 /// What the providers of a service or pattern publish.
 #[derive(Debug, Default)]
-pub struct Offered {
+pub struct ProvidedService {
     /// The methods in their schemas.
     pub methods: BTreeSet<String>,
     /// Whether a provider has no schema, and so may serve any name.
@@ -226,7 +226,7 @@ fn label_texts(labels: &Labels) -> Vec<String> {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-impl Offered {
+impl ProvidedService {
     /// TCP or HTTP, if the service has the fixed methods of that protocol.
     fn raw_protocol(&self) -> Option<Protocol> {
         let is_spoken =
@@ -265,7 +265,7 @@ impl Inventory {
 
     /// A warning if `service` has no provider, or is known to lack `method`.
     fn unknown_method(&self, service: &str, method: &str) -> Option<String> {
-        let Some(Offered { methods, schemaless, .. }) = self.services.get(service) else {
+        let Some(ProvidedService { methods, schemaless, .. }) = self.services.get(service) else {
             return unknown_service(service, "", Some(self));
         };
         let is_http = Protocol::Http.fixed_methods().is_some_and(|verbs| methods.iter().eq(verbs));
@@ -346,10 +346,10 @@ mod tests {
     fn inventory() -> Inventory {
         let labels = BTreeSet::from([Labels::from([("release".to_owned(), "blue".to_owned())])]);
         let payments =
-            Offered { methods: ["Pay".to_owned()].into(), schemaless: false, labels: labels.clone() };
-        let any = Offered { schemaless: true, labels, ..Offered::default() };
+            ProvidedService { methods: ["Pay".to_owned()].into(), schemaless: false, labels: labels.clone() };
+        let any = ProvidedService { schemaless: true, labels, ..ProvidedService::default() };
         let services =
-            [("shop.Payments", payments), ("any.*", any), ("Acme.Billing.Api", Offered::default())];
+            [("shop.Payments", payments), ("any.*", any), ("Acme.Billing.Api", ProvidedService::default())];
         Inventory {
             nodes: vec!["web-1".parse().unwrap()],
             services: services
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn a_method_of_an_http_service_is_a_verb_in_capitals() {
         let verbs = Protocol::Http.fixed_methods().unwrap().iter().map(ToString::to_string);
-        let api = Offered { methods: verbs.collect(), ..Offered::default() };
+        let api = ProvidedService { methods: verbs.collect(), ..ProvidedService::default() };
         let services = [(ServiceName::or_pattern("api").unwrap(), api)].into();
         let inventory = Inventory { services, ..Inventory::default() };
         for method in ["*", "GET", "PROPFIND"] {

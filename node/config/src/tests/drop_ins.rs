@@ -35,7 +35,7 @@ fn drop_ins_add_in_the_order_of_their_names_and_leftovers_do_not() {
     symlink("target", host.path().join("node.d/c.yaml")).unwrap();
     symlink("/dev/null", host.path().join("node.d/masked.yaml")).unwrap();
     let mut config = yaml(MAIN).unwrap();
-    config.take_over(read(&host).unwrap());
+    config.apply_reloadable(read(&host).unwrap());
     let addresses: Vec<_> = config.listeners.iter().map(|listener| listener.listen.to_string()).collect();
     assert_eq!(addresses, ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4"]);
     assert_eq!(config.services.entries().len(), 1);

@@ -44,7 +44,7 @@ fn only_the_rules_of_the_exposed_file_are_ignored() {
     assert_eq!((config.token_exchange.len(), config.ignored().len()), (2, 0));
     for mode in [0o664, 0o646] {
         chmod(&host, "node.d/a.yaml", mode);
-        config.take_over(read(&host));
+        config.apply_reloadable(read(&host));
         let [rule] = &config.token_exchange[..] else { panic!("{:?}", config.token_exchange) };
         assert_eq!(rule.subject.as_str(), "ci");
         assert!(config.drop_in_of("token_exchange", 0).unwrap().ends_with("b.yaml"));

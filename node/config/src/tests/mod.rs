@@ -161,7 +161,7 @@ fn who_gave_a_value_is_known_and_follows_a_reload() {
         ["port", "zone", "log_level", "shutdown_grace", "access"].map(|key| given(&before, key)),
         ["file", "environment", "default", "argument", "default"]
     );
-    before.take_over(load("node_id: n\nlog_level: debug\n", &[], &[]).unwrap());
+    before.apply_reloadable(load("node_id: n\nlog_level: debug\n", &[], &[]).unwrap());
     assert_eq!(
         ["port", "zone", "log_level"].map(|key| given(&before, key)),
         ["file", "default", "file"],
@@ -181,7 +181,7 @@ fn a_running_node_takes_over_only_the_keys_that_reload() {
     assert_eq!(names(&before, &before.clone()), [""; 0]);
     assert_eq!(names(&before, &after), ["port", "rate_limit_rpc_burst", "access"]);
     let mut running = before.clone();
-    running.take_over(after.clone());
+    running.apply_reloadable(after.clone());
     assert_eq!((running.port, running.rate_limit_rpc_burst), (1, 6));
     assert_eq!(names(&running, &after), ["port"], "it still needs a restart");
     assert_eq!(names(&running, &before), ["rate_limit_rpc_burst", "access"]);

@@ -1,7 +1,7 @@
 //! The engine's output: effects and events.
 
 use super::Evidence;
-use crate::{membership::PacketError, record::Refusal, revocation::SegmentRefusal};
+use crate::{membership::PacketError, record::RecordRefusal, revocation::SegmentRefusal};
 use p2p_proto::v1::{MemberState, Revocation, RevocationSegment, gossip_message::Kind};
 use p2p_types::{Epoch, NodeId, id::InvalidId};
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
@@ -54,9 +54,9 @@ pub enum Event {
         /// The sender.
         from: NodeId,
         /// The reason.
-        refusal: Refusal,
+        refusal: RecordRefusal,
         /// Whether the same state was refused before. That is common, since peers offer their states at each comparison.
-        again: bool,
+        is_repeated: bool,
     },
     /// Revocations were refused.
     RevocationsRefused {

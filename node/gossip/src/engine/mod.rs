@@ -60,7 +60,7 @@ pub use limits::{
 };
 pub(crate) use members::evidence::EVIDENCE_LIMIT;
 pub use members::evidence::Evidence;
-pub use spread::{interval::IntervalSettings, policy::HeldPolicy};
+pub use spread::{interval::IntervalSettings, policy::PolicyVersions};
 pub use view::{MemberView, View};
 
 use context::Context;
@@ -83,7 +83,7 @@ use spread::{
 use crate::{
     membership::{Dial, Life, LifeId, Membership},
     policy::Revision,
-    record::{Keyring, OwnRecords, Refusal, Store},
+    record::{Keyring, OwnRecords, RecordRefusal, Store},
     revocation::{Bans, SegmentRefusal},
 };
 use bytes::Bytes;
@@ -318,7 +318,7 @@ impl Engine {
 
     /// Counts a received frame that never reaches [`Self::receive`] towards the load, such as a hello, a trust bundle or a
     /// kind that only newer releases know.
-    pub fn received_elsewhere(&mut self) {
+    pub fn count_unhandled_frame(&mut self) {
         self.interval.count_frame(None);
     }
 
@@ -486,7 +486,7 @@ impl Engine {
     }
 
     /// Records a dial that does not wait for the budget, so that messages wait for it instead of causing a second dial.
-    pub fn dial_begun(&mut self, now: MonotonicTime, node: NodeId, address: SocketAddr) {
+    pub fn dial_started(&mut self, now: MonotonicTime, node: NodeId, address: SocketAddr) {
         self.cx.membership.dials.record_start(now, node, address);
     }
 
@@ -505,7 +505,12 @@ impl Engine {
 
     /// Publishes this node's records as a new state that replaces the previous state. Once a node is leaving, it stays so
     /// whatever changes in the meantime. Unchanged records make no new state, because every member would have to verify it.
-    pub fn publish(&mut self, now: MonotonicTime, unix_ms: u64, records: OwnRecords) -> Result<(), Refusal> {
+    pub fn publish(
+        &mut self,
+        now: MonotonicTime,
+        unix_ms: u64,
+        records: OwnRecords,
+    ) -> Result<(), RecordRefusal> {
         if self.own.publish(&mut self.cx, now, unix_ms, records)? {
             self.roster.mark_dirty(self.cx.node().clone());
             self.dissemination.published(&self.cx, now);
@@ -517,7 +522,11 @@ impl Engine {
     fn begin_epoch(&mut self, now: MonotonicTime, unix_ms: u64) {
         self.own.restart_sequence();
         if let Err(refusal) = self.publish(now, unix_ms, self.own.records().clone()) {
-            self.cx.output.push_event(Event::Refused { from: self.cx.node().clone(), refusal, again: false });
+            self.cx.output.push_event(Event::Refused {
+                from: self.cx.node().clone(),
+                refusal,
+                is_repeated: false,
+            });
         }
         if self.cx.membership.active_count() == 0 {
             // The earlier announcement was for a previous life, which nobody accepts.
@@ -536,21 +545,21 @@ impl Engine {
     }
 
     /// The address of the duplicate process, which uses this node's id and to which this process yields. The caller watches it,
-    /// and calls [`Self::rival_stopped`].
-    pub fn rival(&self, now: MonotonicTime) -> Option<SocketAddr> {
+    /// and calls [`Self::duplicate_stopped`].
+    pub fn duplicate_address(&self, now: MonotonicTime) -> Option<SocketAddr> {
         self.defence.duplicate_address(&self.cx, now, &self.own)
     }
 
-    /// Takes this node's id back at once, because [`Self::rival`] accepts no connections. That happens at most once a
+    /// Takes this node's id back at once, because [`Self::duplicate_address`] accepts no connections. That happens at most once a
     /// minute, since two live processes may just be unable to reach each other.
-    pub fn rival_stopped(&mut self, now: MonotonicTime) {
-        if self.rival(now).is_some() {
+    pub fn duplicate_stopped(&mut self, now: MonotonicTime) {
+        if self.duplicate_address(now).is_some() {
             self.defence.resume(&mut self.cx, now);
         }
     }
 
     /// Announces that this node is shutting down: it appears as left and receives no new calls.
-    pub fn announce_leaving(&mut self, now: MonotonicTime, unix_ms: u64) -> Result<(), Refusal> {
+    pub fn announce_leaving(&mut self, now: MonotonicTime, unix_ms: u64) -> Result<(), RecordRefusal> {
         let mut records = self.own.records().clone();
         records.node.leaving = true;
         self.publish(now, unix_ms, records)
@@ -640,7 +649,7 @@ impl Engine {
 /// The policy.
 impl Engine {
     /// This node's version of the policy, and what it knows of other versions.
-    pub fn policy(&self) -> &HeldPolicy {
+    pub fn policy(&self) -> &PolicyVersions {
         self.policy.state()
     }
 
@@ -715,7 +724,7 @@ impl Engine {
     ) -> Result<bool, FrameError> {
         // Segments from another node came in a frame, which adds to the load. For other segments, `peer` is this node itself.
         if peer != self.cx.node() {
-            self.received_elsewhere();
+            self.count_unhandled_frame();
         }
         self.receive_revocations(now, unix_ms, peer, segments)
     }
@@ -729,7 +738,7 @@ impl Engine {
     /// Drops expired revocations. At a coordinator, also folds its small segments, and signs again what others would refuse
     /// because it was signed with another certificate or while the clock was ahead. Call it about every half minute, and
     /// save all segments to disk if it returns true.
-    pub fn tidy_revocations(&mut self, now: MonotonicTime, unix_ms: u64, chain: Option<&[Bytes]>) -> bool {
+    pub fn prune_revocations(&mut self, now: MonotonicTime, unix_ms: u64, chain: Option<&[Bytes]>) -> bool {
         self.revocations.prune(&mut self.cx, now, unix_ms, chain)
     }
 
@@ -770,7 +779,7 @@ impl Engine {
 
     /// Records that revocations were lost from the disk. Until a peer that lacks nothing has sent everything, this node keeps
     /// requesting revocations, and marks its positions as incomplete, so that other nodes with losses do not rely on it.
-    pub fn miss_revocations(&mut self) {
+    pub fn mark_revocations_lost(&mut self) {
         self.revocations.mark_lost();
     }
 
@@ -778,7 +787,7 @@ impl Engine {
     /// Revocations that expired by a clock that is corrected later would be lost for good: here, and everywhere once a
     /// coordinator has folded and signed its log. If the jump itself was a correction, revocations are merely retained longer,
     /// until the next start.
-    pub fn lived_until(&mut self, now: MonotonicTime, unix_s: u64) -> u64 {
+    pub fn expiry_time(&mut self, now: MonotonicTime, unix_s: u64) -> u64 {
         self.revocations.clock().expiry_time(now, unix_s)
     }
 

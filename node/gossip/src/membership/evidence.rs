@@ -15,7 +15,7 @@ pub enum Reason {
     /// This node heard of the member for the first time, or for the first time since it was cut off.
     Joined {
         /// The reporter: the member itself or another node.
-        by: NodeId,
+        reporter: NodeId,
     },
     /// The member acknowledged neither this node's probe nor the indirect probes.
     ProbeFailed {
@@ -32,14 +32,14 @@ pub enum Reason {
     /// Its host refused a connection from another member.
     RefusedOther {
         /// The refused member, as proved by its own connection.
-        by: NodeId,
+        reporter: NodeId,
         /// The address that refused.
         address: SocketAddr,
     },
     /// Another member reported it as suspect or down.
     Rumour {
         /// The sender of the packet.
-        by: NodeId,
+        reporter: NodeId,
     },
     /// The member did not refute the suspicion in time.
     RanOut {
@@ -53,7 +53,7 @@ pub enum Reason {
         /// The new incarnation.
         incarnation: u16,
         /// The reporter: the member itself or another node.
-        by: NodeId,
+        reporter: NodeId,
     },
     /// The member came back: restarted, or renewed after it was declared down.
     NewLife {
@@ -62,7 +62,7 @@ pub enum Reason {
         /// The number of renewals within that start.
         generation: u64,
         /// The reporter: the member itself or another node.
-        by: NodeId,
+        reporter: NodeId,
     },
     /// The member announced that it is leaving.
     Departed,
@@ -74,7 +74,7 @@ pub enum Reason {
 
 impl Reason {
     /// All labels, for metrics.
-    pub const WORDS: [&str; 11] = [
+    pub const LABELS: [&str; 11] = [
         "joined",
         "probe_failed",
         "refused",
@@ -88,7 +88,7 @@ impl Reason {
         "evicted",
     ];
 
-    /// The reason as a label, for JSON; one of [`Self::WORDS`].
+    /// The reason as a label, for JSON; one of [`Self::LABELS`].
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Joined { .. } => "joined",
@@ -106,13 +106,13 @@ impl Reason {
     }
 
     /// The other node whose report this evidence rests on, if any.
-    pub fn by(&self) -> Option<&NodeId> {
+    pub fn reporter(&self) -> Option<&NodeId> {
         match self {
-            Self::Joined { by }
-            | Self::RefusedOther { by, .. }
-            | Self::Rumour { by }
-            | Self::Refuted { by, .. }
-            | Self::NewLife { by, .. } => Some(by),
+            Self::Joined { reporter }
+            | Self::RefusedOther { reporter, .. }
+            | Self::Rumour { reporter }
+            | Self::Refuted { reporter, .. }
+            | Self::NewLife { reporter, .. } => Some(reporter),
             Self::ProbeFailed { .. }
             | Self::Refused { .. }
             | Self::RanOut { .. }
@@ -136,7 +136,7 @@ fn join_names(nodes: &[NodeId]) -> String {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Joined { by } => write!(f, "first reported by {by}"),
+            Self::Joined { reporter } => write!(f, "first reported by {reporter}"),
             Self::ProbeFailed { last_rtt, helpers } => {
                 f.write_str("it did not answer this node's probe")?;
                 match helpers.as_slice() {
@@ -150,8 +150,10 @@ impl fmt::Display for Reason {
                 }
             }
             Self::Refused { address } => write!(f, "{address} refuses connections: no process listens there"),
-            Self::RefusedOther { by, address } => write!(f, "{address} refuses connections from {by}, too"),
-            Self::Rumour { by } => write!(f, "reported by {by}"),
+            Self::RefusedOther { reporter, address } => {
+                write!(f, "{address} refuses connections from {reporter}, too")
+            }
+            Self::Rumour { reporter } => write!(f, "reported by {reporter}"),
             Self::RanOut { after, accusers } => {
                 write!(f, "no response for {:.1} s", after.as_secs_f64())?;
                 match accusers {
@@ -160,13 +162,13 @@ impl fmt::Display for Reason {
                     more => write!(f, "; at least {more} nodes got 'connection refused'"),
                 }
             }
-            Self::Refuted { incarnation, by } => {
-                write!(f, "it refuted the suspicion (incarnation {incarnation}), reported by {by}")
+            Self::Refuted { incarnation, reporter } => {
+                write!(f, "it refuted the suspicion (incarnation {incarnation}), reported by {reporter}")
             }
-            Self::NewLife { epoch, generation, by } => {
+            Self::NewLife { epoch, generation, reporter } => {
                 write!(
                     f,
-                    "it has restarted or rejoined (epoch {epoch}, generation {generation}), reported by {by}"
+                    "it has restarted or rejoined (epoch {epoch}, generation {generation}), reported by {reporter}"
                 )
             }
             Self::Departed => f.write_str("it announced that it was leaving"),
@@ -218,7 +220,7 @@ impl FindingQueue {
         after: &Member<LifeId>,
     ) {
         let reason = match cause {
-            Cause::Packet(by) => reason_of_packet(by, before, after),
+            Cause::Packet(reporter) => reason_of_packet(reporter, before, after),
             Cause::Own(reason) => reason.clone(),
             Cause::Upkeep => return,
         };
@@ -251,18 +253,18 @@ impl FindingQueue {
     }
 }
 
-/// The reason for a change that a packet from `by` caused.
-fn reason_of_packet(by: &NodeId, before: Option<&Member<LifeId>>, after: &Member<LifeId>) -> Reason {
+/// The reason for a change that a packet from `reporter` caused.
+fn reason_of_packet(reporter: &NodeId, before: Option<&Member<LifeId>>, after: &Member<LifeId>) -> Reason {
     let id = after.id();
-    let by = by.clone();
+    let reporter = reporter.clone();
     let Some(before) = before else {
-        return Reason::Joined { by };
+        return Reason::Joined { reporter };
     };
     match after.state() {
-        State::Down if by == id.node => Reason::Departed,
-        State::Suspect | State::Down => Reason::Rumour { by },
-        State::Alive if before.id() == id => Reason::Refuted { incarnation: after.incarnation(), by },
-        State::Alive => Reason::NewLife { epoch: id.epoch, generation: id.generation, by },
+        State::Down if reporter == id.node => Reason::Departed,
+        State::Suspect | State::Down => Reason::Rumour { reporter },
+        State::Alive if before.id() == id => Reason::Refuted { incarnation: after.incarnation(), reporter },
+        State::Alive => Reason::NewLife { epoch: id.epoch, generation: id.generation, reporter },
     }
 }
 
@@ -273,7 +275,7 @@ mod tests {
 
     #[test]
     fn reasons_read_as_sentences() {
-        let by = node("w2");
+        let reporter = node("w2");
         for (reason, text) in [
             (
                 Reason::ProbeFailed {
@@ -290,13 +292,13 @@ mod tests {
                 Reason::Refused { address: ([10, 0, 0, 3], 8001).into() },
                 "10.0.0.3:8001 refuses connections: no process listens there",
             ),
-            (Reason::Rumour { by: by.clone() }, "reported by w2"),
+            (Reason::Rumour { reporter: reporter.clone() }, "reported by w2"),
             (
                 Reason::RanOut { after: Duration::from_millis(3_040), accusers: 2 },
                 "no response for 3.0 s; at least 2 nodes got 'connection refused'",
             ),
             (
-                Reason::NewLife { epoch: Epoch(7), generation: 1, by },
+                Reason::NewLife { epoch: Epoch(7), generation: 1, reporter },
                 "it has restarted or rejoined (epoch 7, generation 1), reported by w2",
             ),
         ] {

@@ -2,7 +2,7 @@
 
 use p2p_types::{
     id::{Epoch, NodeId},
-    tag::Shared,
+    tag::Interner,
 };
 use serde::{Deserialize, Serialize};
 use std::{cell::RefCell, fmt, net::SocketAddr, ops::Deref, sync::Arc};
@@ -24,7 +24,7 @@ pub struct Life {
 }
 
 thread_local! {
-    static LIVES: RefCell<Shared<Life>> = RefCell::new(Shared::default());
+    static LIVES: RefCell<Interner<Life>> = RefCell::new(Interner::default());
 }
 
 /// A [`Life`] that is cheap to compare and copy: all identities with the same contents share one copy.
@@ -42,7 +42,7 @@ impl From<Life> for LifeId {
     fn from(life: Life) -> Self {
         let tag = life.node.tag();
         let shared =
-            |lives: &mut Shared<Life>| lives.get(tag, |known| *known == life, || Arc::new(life.clone()));
+            |lives: &mut Interner<Life>| lives.intern(tag, |known| *known == life, || Arc::new(life.clone()));
         Self { tag, life: LIVES.with_borrow_mut(shared) }
     }
 }

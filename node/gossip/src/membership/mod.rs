@@ -480,7 +480,7 @@ impl Membership {
         if !is_current_incarnation || life.node == *peer || !self.is_active(peer) {
             return;
         }
-        let reason = Reason::RefusedOther { by: peer.clone(), address: life.address };
+        let reason = Reason::RefusedOther { reporter: peer.clone(), address: life.address };
         if member.state() == State::Alive {
             self.suspect(now, Member::new(life.clone(), *incarnation, State::Suspect), reason);
             self.suspicions.accuse(now, life, *incarnation, peer);

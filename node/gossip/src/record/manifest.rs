@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Why an owner's state was refused. The store is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RecordRefusal {
     /// The state cannot be decoded, or a required part is missing.
     #[error("malformed: {0}")]
     Malformed(&'static str),
@@ -85,7 +85,7 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl RecordRefusal {
     /// The reason as a label for metrics.
     pub fn reason(&self) -> &'static str {
         match self {
@@ -223,35 +223,40 @@ pub(super) fn size_of_state(state: &OwnerState) -> usize {
 
 impl Heading {
     /// Reads the owner and version of a state without verifying anything: enough to drop states that are already known.
-    pub(crate) fn peek(state: &OwnerState, cluster: &ClusterId) -> Result<Self, Refusal> {
+    pub(crate) fn peek(state: &OwnerState, cluster: &ClusterId) -> Result<Self, RecordRefusal> {
         if state.manifest.len() > MAX_OWNER_BYTES {
-            return Err(Refusal::TooLarge { owner: String::new(), limit: "manifest" });
+            return Err(RecordRefusal::TooLarge { owner: String::new(), limit: "manifest" });
         }
-        let raw = RawHeading::decode(state.manifest.clone()).map_err(|_| Refusal::Malformed("manifest"))?;
-        let text = |bytes| str::from_utf8(bytes).map_err(|_| Refusal::Malformed("manifest"));
+        let raw =
+            RawHeading::decode(state.manifest.clone()).map_err(|_| RecordRefusal::Malformed("manifest"))?;
+        let text = |bytes| str::from_utf8(bytes).map_err(|_| RecordRefusal::Malformed("manifest"));
         let theirs = text(&raw.cluster_id)?;
         let owner = text(&raw.owner)?;
         if theirs != cluster.as_str() {
-            return Err(Refusal::Cluster {
+            return Err(RecordRefusal::Cluster {
                 owner: owner.to_owned(),
                 theirs: theirs.to_owned(),
                 ours: cluster.clone(),
             });
         }
-        let owner: NodeId = owner.parse().map_err(|_| Refusal::Malformed("owner"))?;
+        let owner: NodeId = owner.parse().map_err(|_| RecordRefusal::Malformed("owner"))?;
         Ok(Self { owner, epoch: Epoch(raw.epoch), sequence: raw.sequence })
     }
 
     /// Verifies the whole state that this heading belongs to, and decodes its records.
-    pub(crate) fn open(&self, state: &OwnerState, keyring: &dyn Keyring) -> Result<RecordView, Refusal> {
+    pub(crate) fn open(
+        &self,
+        state: &OwnerState,
+        keyring: &dyn Keyring,
+    ) -> Result<RecordView, RecordRefusal> {
         self.check_limits(state)?;
         self.check_hashes(state, keyring)?;
         let (node, services) = self.decode(state)?;
         let signer = keyring
             .verify(&node.certificate_chain, &signed_bytes(&state.manifest), &state.signature)
-            .map_err(|reason| Refusal::Untrusted { owner: self.owner.clone(), reason })?;
+            .map_err(|reason| RecordRefusal::Untrusted { owner: self.owner.clone(), reason })?;
         if signer.id.node() != Some(&self.owner) {
-            return Err(Refusal::Owner { owner: self.owner.clone(), signer: signer.id.to_string() });
+            return Err(RecordRefusal::Owner { owner: self.owner.clone(), signer: signer.id.to_string() });
         }
         let mut view = RecordView { node, services: BTreeMap::new(), not_granted: Vec::new(), signer };
         for (name, service) in services {
@@ -265,7 +270,7 @@ impl Heading {
     }
 
     /// Checks the limits on the number and size of the records.
-    fn check_limits(&self, state: &OwnerState) -> Result<(), Refusal> {
+    fn check_limits(&self, state: &OwnerState) -> Result<(), RecordRefusal> {
         if state.records.len() > MAX_RECORDS {
             return Err(self.too_large("number of records"));
         }
@@ -278,20 +283,21 @@ impl Heading {
         Ok(())
     }
 
-    fn too_large(&self, limit: &'static str) -> Refusal {
-        Refusal::TooLarge { owner: self.owner.to_string(), limit }
+    fn too_large(&self, limit: &'static str) -> RecordRefusal {
+        RecordRefusal::TooLarge { owner: self.owner.to_string(), limit }
     }
 
     /// The records must be exactly those that the manifest lists, in the same order.
-    fn check_hashes(&self, state: &OwnerState, keyring: &dyn Keyring) -> Result<(), Refusal> {
-        let manifest = v1::Manifest::decode(&*state.manifest).map_err(|_| Refusal::Malformed("manifest"))?;
+    fn check_hashes(&self, state: &OwnerState, keyring: &dyn Keyring) -> Result<(), RecordRefusal> {
+        let manifest =
+            v1::Manifest::decode(&*state.manifest).map_err(|_| RecordRefusal::Malformed("manifest"))?;
         let is_equal = manifest.entries.len() == state.records.len()
             && manifest.entries.iter().zip(&state.records).all(|(entry, record)| {
                 entry.kind == record.kind
                     && entry.name == record.name
                     && *entry.hash == keyring.digest(&record.body)
             });
-        if is_equal { Ok(()) } else { Err(Refusal::Records { owner: self.owner.clone() }) }
+        if is_equal { Ok(()) } else { Err(RecordRefusal::Records { owner: self.owner.clone() }) }
     }
 
     /// Decodes the one node record, and the services, none of which may be repeated. Records of unknown kinds, from newer
@@ -299,34 +305,34 @@ impl Heading {
     fn decode(
         &self,
         state: &OwnerState,
-    ) -> Result<(NodeRecord, BTreeMap<ServiceName, ServiceRecord>), Refusal> {
+    ) -> Result<(NodeRecord, BTreeMap<ServiceName, ServiceRecord>), RecordRefusal> {
         let mut node = None;
         let mut services = BTreeMap::new();
         for record in &state.records {
             if record.kind() == RecordKind::Node {
                 let is_repeated = node.replace(self.decode_node(record)?).is_some();
                 if is_repeated {
-                    return Err(Refusal::Malformed("node record"));
+                    return Err(RecordRefusal::Malformed("node record"));
                 }
             } else if is_service(record) {
                 let Some((name, body)) = self.decode_service(record)? else { continue };
                 let is_repeated = services.insert(name, body).is_some();
                 if is_repeated {
-                    return Err(Refusal::Malformed("service record"));
+                    return Err(RecordRefusal::Malformed("service record"));
                 }
             }
         }
-        Ok((node.ok_or(Refusal::Malformed("no node record"))?, services))
+        Ok((node.ok_or(RecordRefusal::Malformed("no node record"))?, services))
     }
 
     /// Decodes the node record, which must bear the owner's name.
-    fn decode_node(&self, record: &Record) -> Result<NodeRecord, Refusal> {
+    fn decode_node(&self, record: &Record) -> Result<NodeRecord, RecordRefusal> {
         if record.name != self.owner.as_str() {
-            return Err(Refusal::Malformed("node record"));
+            return Err(RecordRefusal::Malformed("node record"));
         }
         // From `Bytes`, so that its certificates are not copied.
         let mut body =
-            NodeRecord::decode(record.body.clone()).map_err(|_| Refusal::Malformed("node record"))?;
+            NodeRecord::decode(record.body.clone()).map_err(|_| RecordRefusal::Malformed("node record"))?;
         body.certificate_chain.shrink_to_fit();
         body.addresses.shrink_to_fit();
         body.features.shrink_to_fit();
@@ -334,8 +340,9 @@ impl Heading {
     }
 
     /// Decodes a service record, whose name and kind must fit its body. Returns `None` if only a later release can read it.
-    fn decode_service(&self, record: &Record) -> Result<Option<(ServiceName, ServiceRecord)>, Refusal> {
-        let body = ServiceRecord::decode(&*record.body).map_err(|_| Refusal::Malformed("service record"))?;
+    fn decode_service(&self, record: &Record) -> Result<Option<(ServiceName, ServiceRecord)>, RecordRefusal> {
+        let body =
+            ServiceRecord::decode(&*record.body).map_err(|_| RecordRefusal::Malformed("service record"))?;
         if body.methods.len() > MAX_METHODS {
             return Err(self.too_large("methods of one service"));
         }
@@ -344,13 +351,13 @@ impl Heading {
         let name = match ServiceName::or_pattern(&record.name) {
             Ok(name) if record.kind == kind_of(&body) => name,
             Ok(_) | Err(_) if is_extended => return Ok(None),
-            Ok(_) | Err(_) => return Err(Refusal::Malformed("service name")),
+            Ok(_) | Err(_) => return Err(RecordRefusal::Malformed("service name")),
         };
         if is_extended && Protocol::of(&body).is_none() {
             return Ok(None);
         }
         if body.name != record.name {
-            return Err(Refusal::Malformed("service record"));
+            return Err(RecordRefusal::Malformed("service record"));
         }
         Ok(Some((name, body)))
     }

@@ -32,7 +32,7 @@ mod tree;
 
 pub(crate) use compare::{Comparison, MAX_RANGES, digest_entry, read_digest_entry};
 pub(crate) use manifest::Heading;
-pub use manifest::{OwnRecords, RecordView, Refusal};
+pub use manifest::{OwnRecords, RecordRefusal, RecordView};
 pub use store::Owner;
 pub(crate) use store::{Merge, Store, Version};
 pub(crate) use tree::{Hash, hash_of};

@@ -1,7 +1,7 @@
 //! The merged states of all owners.
 
 use super::{
-    Heading, Keyring, MAX_OWNERS, MAX_STORE_BYTES, RecordView, Refusal,
+    Heading, Keyring, MAX_OWNERS, MAX_STORE_BYTES, RecordRefusal, RecordView,
     manifest::size_of_state,
     shared::SharedServices,
     tree::{Hash, Tree, hash_of},
@@ -93,7 +93,7 @@ impl Store {
         state: OwnerState,
         unix_ms: u64,
         keyring: &dyn Keyring,
-    ) -> Result<Merge, Refusal> {
+    ) -> Result<Merge, RecordRefusal> {
         let heading = Heading::peek(&state, &self.cluster)?;
         self.merge_with_heading(heading, state, unix_ms, keyring)
     }
@@ -105,7 +105,7 @@ impl Store {
         mut state: OwnerState,
         unix_ms: u64,
         keyring: &dyn Keyring,
-    ) -> Result<Merge, Refusal> {
+    ) -> Result<Merge, RecordRefusal> {
         let number = (heading.epoch, heading.sequence);
         // Nearly all states are older than the known state or identical, and are not even hashed.
         if self.version(&heading.owner).is_some_and(|known| number < known)
@@ -121,7 +121,7 @@ impl Store {
         // A known start needs no check against the clock: if ours has fallen back, even our own epoch lies ahead of it.
         let is_known_start = self.version(&heading.owner).is_some_and(|(epoch, _)| epoch == heading.epoch);
         if !is_known_start && heading.epoch.is_too_far_ahead(unix_ms) {
-            return Err(Refusal::EpochAhead { owner: heading.owner });
+            return Err(RecordRefusal::EpochAhead { owner: heading.owner });
         }
         let opened = match keyring.opened(&state) {
             Some(opened) => opened,
@@ -142,16 +142,16 @@ impl Store {
 
     /// Stores a verified state instead of the owner's last state, unless it would demote a coordinator or exceed the store's
     /// limits.
-    fn insert(&mut self, owner: &NodeId, opened: Arc<Owner>) -> Result<(), Refusal> {
+    fn insert(&mut self, owner: &NodeId, opened: Arc<Owner>) -> Result<(), RecordRefusal> {
         // Otherwise an old certificate from before the promotion, or a certificate from a stolen coordinator's CA, could displace
         // a coordinator.
         let role = self.owners.get(owner).map(|owner| owner.view.signer.id.role);
         if role == Some(Role::Coordinator) && opened.view.signer.id.role != Role::Coordinator {
-            return Err(Refusal::Role { owner: owner.clone(), epoch: opened.epoch });
+            return Err(RecordRefusal::Role { owner: owner.clone(), epoch: opened.epoch });
         }
         let old_bytes = self.owners.get(owner).map_or(0, |owner| size_of_state(&owner.state));
         let bytes = self.bytes - old_bytes + size_of_state(&opened.state);
-        let full = |limit| Err(Refusal::Full { owner: owner.clone(), limit });
+        let full = |limit| Err(RecordRefusal::Full { owner: owner.clone(), limit });
         if !self.owners.contains_key(owner) && self.owners.len() >= MAX_OWNERS {
             return full("number of owners");
         }

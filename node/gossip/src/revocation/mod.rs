@@ -66,7 +66,7 @@ pub(crate) const MAX_LOGS: usize = 16;
 pub(crate) const MAX_SIGNERS: usize = 256;
 /// How long the numbers of another coordinator's log are retained after its last segment has expired: longer than any token
 /// lives.
-pub(crate) const EMPTY_KEPT: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+pub(crate) const EMPTY_LOG_RETENTION: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// The maximum length of a `jti`, in bytes.
 pub(crate) const MAX_TOKEN_ID_BYTES: usize = 128;
 /// The maximum length of a subject, in bytes.

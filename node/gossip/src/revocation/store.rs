@@ -1,8 +1,8 @@
 //! The merged segments of all coordinators.
 
 use super::{
-    EMPTY_KEPT, MAX_LOGS, MAX_OF_SIGNER, MAX_REVOCATIONS, MAX_SEGMENTS, MAX_SIGNERS, MAX_SKEW, RESERVED,
-    Ranges, SegmentHeading, SegmentRefusal, has_expired,
+    EMPTY_LOG_RETENTION, MAX_LOGS, MAX_OF_SIGNER, MAX_REVOCATIONS, MAX_SEGMENTS, MAX_SIGNERS, MAX_SKEW,
+    RESERVED, Ranges, SegmentHeading, SegmentRefusal, has_expired,
     segment::{read, verify},
 };
 use crate::record::Keyring;
@@ -295,8 +295,8 @@ impl Segments {
         self.len() != before
     }
 
-    /// Forgets the numbers of other coordinators' logs that have been empty for [`EMPTY_KEPT`]. Most of these coordinators are
-    /// gone, and new coordinators need the capacity.
+    /// Forgets the numbers of other coordinators' logs that have been empty for [`EMPTY_LOG_RETENTION`]. Most of these
+    /// coordinators are gone, and new coordinators need the capacity.
     pub(crate) fn forget_empty(&mut self, own: &NodeId, unix_s: u64) {
         self.logs.retain(|(signer, _), log| {
             if !log.segments.is_empty() {
@@ -306,7 +306,7 @@ impl Segments {
             if log.empty_since == 0 {
                 log.empty_since = unix_s;
             }
-            signer == own || unix_s < log.empty_since.saturating_add(EMPTY_KEPT.as_secs())
+            signer == own || unix_s < log.empty_since.saturating_add(EMPTY_LOG_RETENTION.as_secs())
         });
     }
 

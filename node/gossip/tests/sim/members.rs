@@ -122,7 +122,7 @@ impl History {
                 let view = engine.view().clone();
                 let is_signed = signed(engine);
                 let host = &mut self.hosts[index];
-                host.expected.follow(&view, unix_ms, &is_signed);
+                host.expected.update_from(&view, unix_ms, &is_signed);
                 for (node, member) in view.members.iter().filter(|(node, _)| !is_ephemeral(number(node))) {
                     let last = host.seen.entry(number(node)).or_insert(member.epoch);
                     *last = member.epoch.max(*last);

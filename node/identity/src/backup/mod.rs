@@ -60,7 +60,7 @@ pub struct LastBackup {
 
 /// The contents of a backup, including the CA's private key, which `Debug` does not show.
 #[derive(Serialize, Deserialize)]
-pub struct Contents {
+pub struct BackupContents {
     format: String,
     version: u32,
     made_at: String,
@@ -81,7 +81,7 @@ struct BackupHeader {
     version: u32,
 }
 
-impl Contents {
+impl BackupContents {
     /// Reads the CA from `ssl_ca_cert_file` and `ssl_ca_key_file`, and checks that both belong together.
     ///
     /// # Errors
@@ -190,7 +190,7 @@ impl Contents {
     }
 }
 
-impl fmt::Debug for Contents {
+impl fmt::Debug for BackupContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Contents").field("made_at", &self.made_at).finish_non_exhaustive()
     }

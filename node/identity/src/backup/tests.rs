@@ -16,9 +16,9 @@ fn with_ca() -> (tempfile::TempDir, IdentityFiles, Ca) {
     (directory, files, ca)
 }
 
-fn contents(files: &IdentityFiles) -> Contents {
-    let made = Contents::of(&files.ca_cert, &files.ca_key, now()).unwrap();
-    Contents::parse(&made.to_bytes()).unwrap()
+fn contents(files: &IdentityFiles) -> BackupContents {
+    let made = BackupContents::of(&files.ca_cert, &files.ca_key, now()).unwrap();
+    BackupContents::parse(&made.to_bytes()).unwrap()
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_coordinators_own_ca_comes_back_below_its_root() {
 fn a_ca_that_is_there_is_never_overwritten() {
     let (directory, files, ca) = with_ca();
     let bytes = contents(&files).to_bytes();
-    let again = || Contents::parse(&bytes).unwrap().restore(&files.ca_cert, &files.ca_key);
+    let again = || BackupContents::parse(&bytes).unwrap().restore(&files.ca_cert, &files.ca_key);
     let error = again().unwrap_err().to_string();
     assert!(error.contains("ca_key.pem exists; a CA is never overwritten"), "{error}");
     assert_eq!(fs::read_to_string(&files.ca_key).unwrap(), ca.key_pem());
@@ -105,21 +105,21 @@ fn what_is_no_ca_is_neither_backed_up_nor_restored() {
             "of version 2, and this release reads up to 1",
         ),
     ] {
-        let error = Contents::parse(bytes.as_bytes()).unwrap_err().to_string();
+        let error = BackupContents::parse(bytes.as_bytes()).unwrap_err().to_string();
         assert!(error.contains(expected_text), "{error}");
     }
     let elsewhere = tempfile::tempdir().unwrap();
     let there = files_in(elsewhere.path());
-    let mixed = Contents { ca_key: issuer("shop").key_pem(), ..good };
+    let mixed = BackupContents { ca_key: issuer("shop").key_pem(), ..good };
     let error = mixed.restore(&there.ca_cert, &there.ca_key).unwrap_err().to_string();
     assert!(error.contains("does not belong to the CA certificate"), "{error}");
     assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
 
     fs::write(&files.ca_key, issuer("shop").key_pem()).unwrap();
-    let error = Contents::of(&files.ca_cert, &files.ca_key, now()).unwrap_err().to_string();
+    let error = BackupContents::of(&files.ca_cert, &files.ca_key, now()).unwrap_err().to_string();
     assert!(error.contains("does not belong to the CA certificate"), "{error}");
     fs::remove_file(&files.ca_key).unwrap();
-    let error = Contents::of(&files.ca_cert, &files.ca_key, now()).unwrap_err().to_string();
+    let error = BackupContents::of(&files.ca_cert, &files.ca_key, now()).unwrap_err().to_string();
     assert!(error.contains("cannot read"), "{error}");
     drop(ca);
 }

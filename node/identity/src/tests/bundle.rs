@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     anchors::{Anchors, AnchorsFile},
     bundle::{Bundle, BundleError, RootKey, leads_to, needs_reissue},
-    rotation::{self, StepError},
+    rotation::{self, RotationStepError},
 };
 use p2p_persist::StateDirectory;
 use p2p_types::ClusterId;
@@ -206,7 +206,7 @@ fn the_roots_keys_are_staged_switched_and_found_at_each_step() {
         fs::write(&files.cert, cert).unwrap();
         fs::write(&files.key, key).unwrap();
         let error = rotation::reissue_own(&files, &before, &bundle, now()).unwrap_err();
-        assert_matches!(error, StepError::OtherPair { .. });
+        assert_matches!(error, RotationStepError::OtherPair { .. });
         assert_eq!(fs::read(&files.cert).unwrap(), cert, "left alone");
     }
 

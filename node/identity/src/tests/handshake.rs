@@ -57,7 +57,7 @@ async fn shake(
 }
 
 /// A client that trusts `ca` and presents the given certificate, if any.
-fn client(issued: Option<&Issued>, ca: &Ca) -> Arc<ClientConfig> {
+fn client(issued: Option<&IssuedCertificate>, ca: &Ca) -> Arc<ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(pem::certificates(ca.cert_pem().as_bytes()).unwrap().remove(0)).unwrap();
     let builder = ClientConfig::builder_with_provider(tls::provider())
@@ -76,7 +76,7 @@ fn client(issued: Option<&Issued>, ca: &Ca) -> Arc<ClientConfig> {
 }
 
 /// A server with any certificate, for a node to dial.
-fn server(issued: &Issued, ca: &Ca) -> Arc<ServerConfig> {
+fn server(issued: &IssuedCertificate, ca: &Ca) -> Arc<ServerConfig> {
     let key = key::NodeKey::from_pem(issued.key_pem.as_bytes()).unwrap();
     let roots = pem::certificates(ca.cert_pem().as_bytes()).unwrap();
     let cluster = PeerCertificate::parse(issued.der()).unwrap().spiffe.cluster;
@@ -135,7 +135,7 @@ async fn tls_1_2_clients_prove_who_they_are_too() {
 }
 
 /// The errors on both sides when a client presents `issued` to a node of cluster `c` below `ca`.
-async fn client_refused(issued: &Issued, ca: &Ca) -> (String, String) {
+async fn client_refused(issued: &IssuedCertificate, ca: &Ca) -> (String, String) {
     let mut leaf = request("spiffe://c/worker/b");
     leaf.sans = vec!["nobody.invalid".parse().unwrap()];
     let node = ca.issue(&leaf).unwrap();

@@ -6,7 +6,7 @@ use std::{assert_matches, fs, os::unix::fs::PermissionsExt, time::Duration};
 fn load(
     ca: &Ca,
     leaf: &LeafRequest,
-    change: impl FnOnce(&IdentityFiles, &mut Expected),
+    change: impl FnOnce(&IdentityFiles, &mut ExpectedIdentity),
 ) -> Result<NodeIdentity, String> {
     let directory = tempfile::tempdir().unwrap();
     let files = write_identity(directory.path(), &ca.issue(leaf).unwrap(), ca.cert_pem());
@@ -16,7 +16,7 @@ fn load(
     NodeIdentity::load(&files, &expected, now()).map_err(|error| error.to_string().replace(&in_directory, ""))
 }
 
-fn refused(ca: &Ca, spiffe: &str, change: impl FnOnce(&IdentityFiles, &mut Expected)) -> String {
+fn refused(ca: &Ca, spiffe: &str, change: impl FnOnce(&IdentityFiles, &mut ExpectedIdentity)) -> String {
     load(ca, &request(spiffe), change).unwrap_err()
 }
 
@@ -28,7 +28,7 @@ fn a_good_identity_loads_without_warnings() {
     assert_eq!(identity.trust().cluster_id(), identity.cluster_id());
     assert!(identity.not_after() > in_days(29));
     assert_eq!(identity.warnings(), []);
-    assert!(!identity.stands_alone());
+    assert!(!identity.is_standalone());
     let output = format!("{identity:?}");
     assert!(output.starts_with("Identity { spiffe: spiffe://c/worker/w, not_after: \"20"), "{output}");
 }
@@ -90,7 +90,7 @@ fn unusable_files_are_named() {
 }
 
 #[test]
-fn an_expired_certificate_says_how_to_renew() {
+fn an_expired_certificate_gets_advice_on_renewal() {
     let ca = old_issuer("c");
     let error = load(&ca, &expired("spiffe://c/worker/w"), |_, _| {}).unwrap_err();
     assert!(error.starts_with("the certificate in node_cert.pem expired on 20"), "{error}");
@@ -116,12 +116,12 @@ fn a_self_signed_certificate_needs_to_be_listed_or_allowed() {
     assert!(error.contains("is self-signed and not listed in ssl_ca_cert_file"), "{error}");
 
     fs::write(&files.ca_cert, &issued.cert_pem).unwrap();
-    assert!(!NodeIdentity::load(&files, &expect("w", false), now()).unwrap().stands_alone());
+    assert!(!NodeIdentity::load(&files, &expect("w", false), now()).unwrap().is_standalone());
 
     fs::remove_file(&files.ca_cert).unwrap();
-    let allowed = Expected { may_stand_alone: true, ..expect("w", false) };
+    let allowed = ExpectedIdentity { may_be_standalone: true, ..expect("w", false) };
     let identity = NodeIdentity::load(&files, &allowed, now()).unwrap();
-    assert!(identity.stands_alone());
+    assert!(identity.is_standalone());
     assert_eq!(identity.warnings(), [Warning::StandsAlone(node("w"))]);
 }
 

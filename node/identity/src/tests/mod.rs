@@ -59,7 +59,7 @@ pub(super) fn files_in(directory: &Path) -> IdentityFiles {
 }
 
 /// Writes certificate, key and trusted certificates for a node to load.
-pub(super) fn write_identity(directory: &Path, issued: &Issued, ca_pem: &str) -> IdentityFiles {
+pub(super) fn write_identity(directory: &Path, issued: &IssuedCertificate, ca_pem: &str) -> IdentityFiles {
     use std::os::unix::fs::PermissionsExt;
     let files = files_in(directory);
     std::fs::write(&files.cert, &issued.cert_pem).unwrap();
@@ -69,8 +69,13 @@ pub(super) fn write_identity(directory: &Path, issued: &Issued, ca_pem: &str) ->
     files
 }
 
-pub(super) fn expect(node: &str, coordinator: bool) -> Expected {
-    Expected { node_id: node.parse().unwrap(), cluster_id: None, coordinator, may_stand_alone: false }
+pub(super) fn expect(node: &str, coordinator: bool) -> ExpectedIdentity {
+    ExpectedIdentity {
+        node_id: node.parse().unwrap(),
+        cluster_id: None,
+        coordinator,
+        may_be_standalone: false,
+    }
 }
 
 /// The identity of a node, from a certificate of `ca`.

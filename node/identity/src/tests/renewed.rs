@@ -123,7 +123,7 @@ fn a_renewal_may_end_earlier_unless_its_ca_ends_or_it_is_due_already() {
         let mut response = respond(ca, &key, request);
         response.chain.extend(ca.chain().iter().map(|der| der.to_vec()));
         let error = key.install(&files, &present, &response, None, now()).unwrap_err();
-        assert_matches!(error, EnrolledError::NoGain(_));
+        assert_matches!(error, EnrolledError::NoImprovement(_));
     }
 
     let key = RenewalKey::prepare(&files, &node("w")).unwrap();
@@ -159,7 +159,7 @@ fn a_damaged_key_of_an_earlier_try_is_made_anew() {
 }
 
 #[test]
-fn what_ends_soon_is_told_unless_its_renewal_is_not_due() {
+fn a_near_expiry_is_reported_unless_renewal_is_not_due() {
     let warnings = |ca_ends: i64, begins: i64, ends: i64| {
         let directory = tempfile::tempdir().unwrap();
         let validity = Validity { not_before: in_days(-900), not_after: in_days(ca_ends) };

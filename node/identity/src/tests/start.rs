@@ -18,11 +18,11 @@ fn a_coordinator_makes_its_ca_and_certificate_once() {
     let directory = tempfile::tempdir().unwrap();
     let files = files_in(&directory.path().join("not/yet/there"));
     let made = ensure(&files, &policy(true), now()).unwrap();
-    assert_eq!(made, Created::Certificate { new_ca: true });
+    assert_eq!(made, BootstrapOutcome::Certificate { new_ca: true });
     let identity = NodeIdentity::load(&files, &expect("n-1", true), now()).unwrap();
     assert_eq!(identity.spiffe().to_string(), "spiffe://p2p-core/coordinator/n-1");
     assert_eq!(identity.warnings(), []);
-    assert_eq!(ensure(&files, &policy(true), now()).unwrap(), Created::Nothing);
+    assert_eq!(ensure(&files, &policy(true), now()).unwrap(), BootstrapOutcome::Nothing);
     let names = inspect(&fs::read(&files.cert).unwrap(), now()).unwrap().remove(0).ip_addresses;
     assert!(names.contains(&"10.0.0.7".parse().unwrap()));
 }
@@ -41,7 +41,10 @@ fn a_coordinator_issues_below_the_ca_that_is_there() {
     assert!(error.ends_with("the CA belongs to cluster shop, not to cluster other"), "{error}");
     assert!(!files.cert.exists() && !files.key.exists());
 
-    assert_eq!(ensure(&files, &policy(true), now()).unwrap(), Created::Certificate { new_ca: false });
+    assert_eq!(
+        ensure(&files, &policy(true), now()).unwrap(),
+        BootstrapOutcome::Certificate { new_ca: false }
+    );
     assert_eq!(fs::read_to_string(&files.ca_cert).unwrap(), ca.cert_pem());
     let identity = NodeIdentity::load(&files, &expect("n-1", true), now()).unwrap();
     assert_eq!(identity.cluster_id().as_str(), "shop");
@@ -56,7 +59,7 @@ fn the_error_of_a_worker_without_certificate_names_the_command() {
     assert!(error.contains("run `p2pctl certs generate --node n-1:worker` and copy n-1_cert.pem"), "{error}");
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     let joining = BootstrapPolicy { has_join_token: true, ..policy(false) };
-    assert_eq!(ensure(&files, &joining, now()).unwrap(), Created::MustEnrol);
+    assert_eq!(ensure(&files, &joining, now()).unwrap(), BootstrapOutcome::MustEnrol);
 }
 
 #[test]
@@ -64,10 +67,10 @@ fn with_ssl_verify_off_a_worker_stands_alone() {
     let directory = tempfile::tempdir().unwrap();
     let files = files_in(directory.path());
     let unverified = BootstrapPolicy { ssl_verify: false, ..policy(false) };
-    assert_eq!(ensure(&files, &unverified, now()).unwrap(), Created::SelfSigned);
-    let expected = Expected { may_stand_alone: true, ..expect("n-1", false) };
-    assert!(NodeIdentity::load(&files, &expected, now()).unwrap().stands_alone());
-    assert_eq!(ensure(&files, &unverified, now()).unwrap(), Created::Nothing);
+    assert_eq!(ensure(&files, &unverified, now()).unwrap(), BootstrapOutcome::SelfSigned);
+    let expected = ExpectedIdentity { may_be_standalone: true, ..expect("n-1", false) };
+    assert!(NodeIdentity::load(&files, &expected, now()).unwrap().is_standalone());
+    assert_eq!(ensure(&files, &unverified, now()).unwrap(), BootstrapOutcome::Nothing);
 }
 
 #[test]

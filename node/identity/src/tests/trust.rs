@@ -10,7 +10,7 @@ fn trust(cluster: &str, ca: &Ca) -> Trust {
     Trust::new(cluster.parse().unwrap(), roots(ca)).unwrap()
 }
 
-fn refused(ca: &Ca, issued: &Issued, key: Option<&[u8]>) -> String {
+fn refused(ca: &Ca, issued: &IssuedCertificate, key: Option<&[u8]>) -> String {
     verify(ca.cert_pem().as_bytes(), issued.cert_pem.as_bytes(), key, now()).unwrap_err().to_string()
 }
 

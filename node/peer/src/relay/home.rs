@@ -32,9 +32,9 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Timeout of a request to a relay, with its dial.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before the first check whether this node can be dialled, and between checks that do not confirm it.
-const CHECK_SOON: Duration = Duration::from_secs(5);
+const CHECK_DELAY_SHORT: Duration = Duration::from_secs(5);
 /// The delay after a check that confirms that this node can be dialled. Each check costs two connections.
-const CHECK_LATER: Duration = Duration::from_secs(300);
+const CHECK_DELAY_LONG: Duration = Duration::from_secs(300);
 /// The number of members from which one check requests a dial-back.
 const DIAL_BACK_MEMBERS: usize = 3;
 /// The maximum number of dial-backs that this node makes at a time. A member chooses its address, and could flood a host
@@ -155,7 +155,7 @@ impl Reachability {
                         (connection, stream) = listen(&self.legs, relay).await?;
                         incoming.push(stream);
                     }
-                    connection.liveness().expect();
+                    connection.liveness().expect_response();
                 }
                 _ = &mut relay_gone => return Err(Status::unavailable("it is down")),
                 () = connection.liveness().fell_silent() => {
@@ -170,7 +170,7 @@ impl Reachability {
 
     /// Runs `check` for ever, and reports this node as undialable while it keeps failing. `check` requests a dial-back.
     pub(crate) async fn repeat_dial_checks<F: Future<Output = DialBackResult>>(&self, check: impl Fn() -> F) {
-        let mut delay = CHECK_SOON;
+        let mut delay = CHECK_DELAY_SHORT;
         let mut failures = 0;
         loop {
             sleep(delay).await;
@@ -187,10 +187,10 @@ impl Reachability {
                 p2p_types::info!("other nodes can connect to this one again");
             }
             delay = match result {
-                DialBackResult::Reached => CHECK_LATER,
+                DialBackResult::Reached => CHECK_DELAY_LONG,
                 // A first failure is confirmed or refuted quickly.
                 DialBackResult::NotReached if failures == 1 => HEARTBEAT,
-                DialBackResult::NotReached | DialBackResult::NoResponse => CHECK_SOON,
+                DialBackResult::NotReached | DialBackResult::NoResponse => CHECK_DELAY_SHORT,
             };
         }
     }
@@ -246,7 +246,7 @@ async fn listen(
 ) -> Result<(PeerConnection, Streaming<IncomingTunnel>), Status> {
     let listen = async {
         let connection = legs.connection(relay, &Class::Calls).await?;
-        connection.liveness().expect();
+        connection.liveness().expect_response();
         let incoming = tunnel::client(&connection).listen(ListenRequest {}).await?.into_inner();
         Ok::<_, Status>((connection, incoming))
     };

@@ -316,7 +316,7 @@ impl PathFinder {
     }
 
     /// Whether a call waits for a restarting relay.
-    pub(crate) fn holds_calls(&self) -> bool {
+    pub(crate) fn has_calls_awaiting_relay(&self) -> bool {
         self.waiting_calls.get() > 0
     }
 
@@ -361,7 +361,7 @@ impl Race<'_> {
     /// The direct side of the race. A path that has failed before, or has just fallen silent, must prove itself.
     async fn direct(&self) -> Result<PeerConnection, DialError> {
         let delay = if self.is_detoured { HEAD_START } else { Duration::ZERO };
-        let replaces_silent = self.background.is_some_and(|options| options.replaces);
+        let replaces_silent = self.background.is_some_and(|options| options.replaces_silent);
         let proof =
             if self.is_detoured || replaces_silent { PathProof::Always } else { PathProof::IfUnreachable };
         self.dial.direct(delay, proof).await

@@ -26,7 +26,7 @@ impl Releases {
     }
 
     /// How much longer a tunnel may be used whose relay `via` has left; `None` if the relay has not left. That is
-    /// [`relay::tunnel_lasts`], unless the relay has released its tunnels.
+    /// [`relay::remaining_tunnel_time`], unless the relay has released its tunnels.
     pub(crate) fn tunnel_time_left(
         &self,
         view: &View,
@@ -34,7 +34,7 @@ impl Releases {
         via: &NodeId,
         to: &NodeId,
     ) -> Option<Duration> {
-        let time_left = relay::tunnel_lasts(view, from, via, to, unix_ms(), &mut rand::rng())?;
+        let time_left = relay::remaining_tunnel_time(view, from, via, to, unix_ms(), &mut rand::rng())?;
         let epoch = view.members.get(via)?.epoch;
         let is_released = self.released.borrow().get(via) == Some(&epoch);
         Some(if is_released { Duration::ZERO } else { time_left })

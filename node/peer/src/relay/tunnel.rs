@@ -119,7 +119,7 @@ pub(super) async fn open(
     let mut client = client(&connection);
     let response = tokio::select! {
         response = client.tunnel(request) => response?,
-        () = waiting.on().fell_silent() => return Err(Status::aborted("the connection has fallen silent")),
+        () = waiting.liveness().fell_silent() => return Err(Status::aborted("the connection has fallen silent")),
     };
     // Only the ends of the tunnel know what it carries, and they close it themselves. The guard keeps silence from closing the
     // connection under them.

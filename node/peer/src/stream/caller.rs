@@ -1,10 +1,10 @@
 //! The caller's side: sends requests as frames, and turns frames into responses.
 
 use super::{
-    asking::Excess,
     calls::{CALLS_MAX, Grants, HEADERS_MAX},
     frame::{self, Packed, RESPONSE_HEADERS_MAX, unpack},
-    metrics::Way,
+    metrics::CallTransport,
+    outbound::Excess,
     shared::SharedStream,
     tokens::TOKEN_MAX,
 };
@@ -82,7 +82,7 @@ pub(super) enum Reply {
 
 /// Why a call over a stream has no response.
 #[derive(Debug)]
-pub enum Unanswered {
+pub enum StreamCallError {
     /// The stream did not carry the call, and nothing was processed: send the call as a request of its own.
     NotCarried,
     /// The stream ended, and the call may have been processed.
@@ -106,13 +106,13 @@ impl PeerStream {
     }
 
     /// Counts a call that was not offered to the stream because its request is too large or has trailers.
-    pub fn oversized(&self) {
+    pub fn count_oversized(&self) {
         self.0.metrics.excess(Excess::Body);
     }
 
     /// Makes a unary call over the stream, if the stream has capacity for it. Dropping this future or the response cancels the
     /// call.
-    pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<ResponseBody>, Unanswered> {
+    pub async fn call(&self, request: &Request<Bytes>) -> Result<Response<ResponseBody>, StreamCallError> {
         self.call_packed(&Packed::of(request)).await
     }
 
@@ -127,7 +127,7 @@ impl PeerStream {
     }
 
     /// [`Self::call`] for a request that is already packed.
-    pub async fn call_packed(&self, request: &Packed) -> Result<Response<ResponseBody>, Unanswered> {
+    pub async fn call_packed(&self, request: &Packed) -> Result<Response<ResponseBody>, StreamCallError> {
         let shared = &self.0;
         let reason = match send(shared, request) {
             Err(reason) => reason,
@@ -136,10 +136,10 @@ impl PeerStream {
                     let rest = rest.map(|parts| Box::new(Remainder::new(parts, request.call.path.clone())));
                     return build_response(in_flight, response, rest);
                 }
-                Ok(Reply::Lost(lost)) => return Err(Unanswered::Lost(lost)),
+                Ok(Reply::Lost(lost)) => return Err(StreamCallError::Lost(lost)),
                 Ok(Reply::Refused(reason)) => Excess::Refused(reason),
                 Err(_) => {
-                    return Err(Unanswered::Lost(StreamLost::new(
+                    return Err(StreamCallError::Lost(StreamLost::new(
                         &shared.outbound.peer,
                         "its reader has ended",
                     )));
@@ -147,7 +147,7 @@ impl PeerStream {
             },
         };
         shared.metrics.excess(reason);
-        Err(Unanswered::NotCarried)
+        Err(StreamCallError::NotCarried)
     }
 }
 
@@ -184,7 +184,7 @@ fn send(
     // Queued under the lock, so that calls leave in the order of their numbers and tokens, and none after the closing frame.
     outbound.queue.send(number, Kind::Request(call), Some(queue_permit));
     drop(state);
-    shared.metrics.sent(Way::Stream);
+    shared.metrics.sent(CallTransport::Stream);
     Ok((InFlight { shared: shared.clone(), number, slot: Some(slot) }, reply))
 }
 
@@ -213,7 +213,7 @@ fn build_response(
     in_flight: InFlight,
     mut reply: PeerAnswer,
     rest: Option<Box<Remainder>>,
-) -> Result<Response<ResponseBody>, Unanswered> {
+) -> Result<Response<ResponseBody>, StreamCallError> {
     let garbled = || StreamLost::new(&in_flight.shared.outbound.peer, "it sent malformed response headers");
     let status = match reply.http_status {
         // The provider leaves the field unset for 200.
@@ -222,11 +222,11 @@ fn build_response(
     };
     let headers = unpack(std::mem::take(&mut reply.headers), RESPONSE_HEADERS_MAX, USUAL_HEADERS);
     let (Ok(headers), Some(status)) = (headers, status) else {
-        return Err(Unanswered::Lost(garbled()));
+        return Err(StreamCallError::Lost(garbled()));
     };
     let mut body =
         ResponseBody { data: None, trailers: None, ended: false, rest, in_flight: Some(in_flight) };
-    body.load_part(reply).map_err(Unanswered::Lost)?;
+    body.load_part(reply).map_err(StreamCallError::Lost)?;
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;

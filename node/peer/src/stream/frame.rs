@@ -12,14 +12,14 @@ use http_body_util::Full;
 use p2p_proto::v1::PeerCall;
 use p2p_transport::{
     arena,
-    head::{HEAD_TAKEN, OVERHEAD},
+    head::{HEADER_LIST_MAX, OVERHEAD},
     outgoing::REQUEST_MAX,
 };
 use tonic::body::Body;
 
 /// Maximum size of a response's headers, and of its trailers, in bytes. It is the same as for ordinary requests, because a
 /// response cannot be resent over another path.
-pub(super) const RESPONSE_HEADERS_MAX: usize = HEAD_TAKEN as usize;
+pub(super) const RESPONSE_HEADERS_MAX: usize = HEADER_LIST_MAX as usize;
 /// Maximum size of a frame, in bytes: a part of a response with headers and trailers, plus some margin. Requests are smaller.
 pub const FRAME_MAX: usize = 2 * RESPONSE_HEADERS_MAX + 2 * CHUNK_MAX;
 

@@ -2,9 +2,9 @@
 
 use super::{
     ServerContext, StreamMetrics,
-    asking::OutboundHalf,
     calls::{CALLS_MAX, Violation},
     frame::FRAME_MAX,
+    outbound::OutboundHalf,
     queue::{Outflow, Queue, queue},
     shared::SharedStream,
     tokens::TOKEN_SLOTS,

@@ -1,6 +1,6 @@
 //! Metrics of peer streams.
 
-use super::{asking::Excess, calls::CALLS_MAX, link::StreamFault};
+use super::{calls::CALLS_MAX, link::StreamFault, outbound::Excess};
 use p2p_proto::v1::PeerRefusalReason;
 use p2p_telemetry::Metrics;
 use prometheus_client::{
@@ -10,7 +10,7 @@ use prometheus_client::{
 
 /// How a call goes to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum CallTransport {
     /// As frames of the peer stream.
     Stream,
     /// As a separate HTTP/2 stream.
@@ -58,10 +58,10 @@ impl StreamMetrics {
         }
     }
 
-    pub(super) fn sent(&self, way: Way) {
+    pub(super) fn sent(&self, way: CallTransport) {
         match way {
-            Way::Stream => self.by_stream.inc(),
-            Way::Passthrough => self.passed_through.inc(),
+            CallTransport::Stream => self.by_stream.inc(),
+            CallTransport::Passthrough => self.passed_through.inc(),
         };
     }
 

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `link` | the life cycle of a stream: hello, reading, end |
 //! | `shared` | the state of a stream, and the handling of each frame |
-//! | `caller` `asking` | the caller's half: a call and its response; the calls in flight |
+//! | `caller` `outbound` | the caller's half: a call and its response; the calls in flight |
 //! | `serve` | the provider's half |
 //! | `calls` | the rules of calls and credit, without I/O |
 //! | `frame` | conversion between HTTP and frames |
@@ -29,12 +29,12 @@
 //! announces that it makes no more calls, and refuses calls that cross that announcement. The other side does the same, and the
 //! stream ends with the last call in flight. So no call is lost, unless the other side has fallen silent.
 
-mod asking;
 mod caller;
 mod calls;
 mod frame;
 mod link;
 mod metrics;
+mod outbound;
 mod queue;
 mod serve;
 mod shared;
@@ -42,9 +42,9 @@ mod shared;
 mod tests;
 mod tokens;
 
-pub use caller::{PeerStream, Unanswered};
+pub use caller::{PeerStream, StreamCallError};
 pub use frame::{FRAME_MAX, Packed, pack};
-pub use metrics::Way;
+pub use metrics::CallTransport;
 pub use queue::Outflow;
 pub(crate) use shared::SharedStream;
 
@@ -135,7 +135,7 @@ impl Streams {
     }
 
     /// Counts a call that was sent to another node.
-    pub fn sent(&self, way: Way) {
+    pub fn sent(&self, way: CallTransport) {
         self.metrics.sent(way);
     }
 

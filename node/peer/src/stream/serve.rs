@@ -239,7 +239,7 @@ mod tests {
     use crate::stream::calls::CREDIT;
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_goes_on_with_its_credit_and_is_given_up_without() {
+    async fn a_response_continues_with_credit_and_is_abandoned_without() {
         let credit = Arc::new(Credit::default());
         assert_eq!(credit.take(usize::MAX).await, Some(CREDIT as usize));
         let waiting = tokio::spawn({

@@ -2,9 +2,9 @@
 
 use super::{
     IsUnary, Service, StreamMetrics,
-    asking::OutboundHalf,
     calls::{CALLS_MAX, Served, Violation},
     frame::request,
+    outbound::OutboundHalf,
     serve::{self, CallHandle},
     tokens::ReceivedTokens,
 };
@@ -91,7 +91,7 @@ impl SharedStream {
 
     /// Handles a received frame. Never waits.
     pub(super) fn received(self: &Arc<Self>, frame: PeerFrame) -> Result<(), Violation> {
-        self.liveness.received();
+        self.liveness.record_sign_of_life();
         let call = frame.call;
         match frame.kind {
             Some(Kind::Request(request)) => self.handle_call(call, request),

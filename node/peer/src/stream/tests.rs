@@ -168,6 +168,6 @@ async fn a_node_that_has_started_anew_gets_no_calls_over_its_old_stream() {
     // Nothing reveals that the process serving the call is gone.
     while opened.flow.next().await.unwrap().is_ok() {}
     assert!((10..=20).contains(&since.elapsed().as_secs()), "{:?}", since.elapsed());
-    assert_matches!(call.await.unwrap(), Some(Unanswered::Lost(_)));
+    assert_matches!(call.await.unwrap(), Some(StreamCallError::Lost(_)));
     assert!(faults(&metrics, "stalled"));
 }

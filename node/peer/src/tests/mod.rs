@@ -9,7 +9,7 @@ use http::{Request, Response};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use p2p_auth::revocation::Revocations;
-use p2p_identity::{Expected, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
+use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
 use p2p_telemetry::Metrics;
 use p2p_types::Role;
 use std::{
@@ -45,11 +45,11 @@ fn pool(directory: &std::path::Path, limit: usize) -> Arc<PeerPool> {
         ca_cert: at("ca_cert.pem"),
         ca_key: at("ca_key.pem"),
     };
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: "c".parse().unwrap(),
         cluster_id: None,
         coordinator: true,
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
     let metrics = Metrics::default();
@@ -287,7 +287,7 @@ async fn a_call_does_not_wait_behind_a_background_dial() {
         let serve = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };
         tokio::join!(pool.connection_for_call(&node, address), serve).0
     };
-    let options = BackgroundDial { seeks_relay: true, replaces: false };
+    let options = BackgroundDial { seeks_relay: true, replaces_silent: false };
     tokio::select! {
         ended = pool.get_in_background(&node, address, options) => panic!("{ended:?}"),
         connected = call => assert_eq!(connected.unwrap().node, node),

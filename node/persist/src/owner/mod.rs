@@ -20,7 +20,7 @@ static IS_ROOTS_NODE: AtomicBool = AtomicBool::new(false);
 
 /// Enables the rules of this module for the process, if it runs as root on Linux. `p2pctl` does not call this, since an admin's
 /// key must stay root's.
-pub fn follow_directories() {
+pub fn enable_if_root() {
     IS_ROOTS_NODE.store(cfg!(target_os = "linux") && rustix::process::geteuid().is_root(), Ordering::Relaxed);
 }
 

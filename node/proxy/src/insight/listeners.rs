@@ -61,7 +61,7 @@ impl ListenerActivity {
     }
 
     /// The last reason, if the listener has refused at least [`CALLS_MIN`] requests within `PERIOD`, and admitted no request.
-    pub fn why_refusing_all(&self) -> Option<String> {
+    pub fn reason_for_refusing_all(&self) -> Option<String> {
         let refusals = lock(&self.refusals);
         let recent = refusals.times.iter().filter(|time| time.elapsed() < PERIOD).count() as u64;
         if recent < CALLS_MIN || self.admitted.is_within(PERIOD) {
@@ -100,7 +100,7 @@ impl Insight {
     }
 
     /// Registers `activity` for the listener at `address`, until the activity is dropped.
-    pub fn show_listener(&self, address: SocketAddr, activity: &Arc<ListenerActivity>) {
+    pub fn register_listener(&self, address: SocketAddr, activity: &Arc<ListenerActivity>) {
         let mut listeners = lock(&self.listeners);
         listeners.retain(|_, activity| activity.strong_count() > 0);
         listeners.insert(address, Arc::downgrade(activity));
@@ -123,18 +123,18 @@ mod tests {
         activity.admitted.record(Instant::now());
         tokio::time::advance(Duration::from_secs(30)).await;
         (0..3).for_each(|_| refuse());
-        assert_eq!(activity.why_refusing_all(), None);
+        assert_eq!(activity.reason_for_refusing_all(), None);
         tokio::time::advance(Duration::from_secs(30)).await;
-        assert_eq!(activity.why_refusing_all().as_deref(), Some("no"));
+        assert_eq!(activity.reason_for_refusing_all().as_deref(), Some("no"));
 
         tokio::time::advance(Duration::from_secs(30)).await;
         (0..2).for_each(|_| refuse());
-        assert_eq!(activity.why_refusing_all(), None, "the first three are too old");
+        assert_eq!(activity.reason_for_refusing_all(), None, "the first three are too old");
         refuse();
         activity.record_reason("the cause");
-        assert_eq!(activity.why_refusing_all().as_deref(), Some("the cause"));
+        assert_eq!(activity.reason_for_refusing_all().as_deref(), Some("the cause"));
         activity.admitted.record(Instant::now());
-        assert_eq!((activity.why_refusing_all(), activity.info().refusals), (None, 6));
+        assert_eq!((activity.reason_for_refusing_all(), activity.info().refusals), (None, 6));
     }
 
     #[tokio::test(start_paused = true)]

@@ -155,12 +155,12 @@ impl CallFacts {
             Reason::ProviderUnreachable,
             Reason::ShuttingDown,
         ];
-        self.node.is_none() || reasons.iter().any(|reason| self.reason == Some(reason.row().word))
+        self.node.is_none() || reasons.iter().any(|reason| self.reason == Some(reason.row().label))
     }
 
     /// Whether this is a TCP connection that its client or server has ended, rather than a node or the network.
     fn is_tcp_ended_by_a_program(&self) -> bool {
-        self.tcp && self.in_queue_since().is_none() && self.code.is_none_or(tcp::is_end_by_a_program)
+        self.tcp && self.in_queue_since().is_none() && self.code.is_none_or(tcp::is_program_close)
     }
 
     /// The outcome of a call that ends with `code`.
@@ -346,7 +346,7 @@ impl TrackedCall {
 /// any text there.
 pub(crate) fn reason_in(headers: &HeaderMap) -> Option<Reason> {
     let info = status::read(headers)?.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
-    let reason = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason)?;
+    let reason = Reason::ALL.into_iter().find(|reason| reason.row().label == info.reason)?;
     // With `SERVED_BY`, a service has responded, and may have passed on the status of a call of its own. Such a status is a
     // node's only if its reason says that the node has replaced the response.
     let replaces_a_response =
@@ -371,7 +371,7 @@ pub struct StatsGuard {
 
 impl StatsGuard {
     /// Records who calls.
-    pub fn by(&self, caller: &Caller) {
+    pub fn record_caller(&self, caller: &Caller) {
         lock(&self.tracked_call.facts).caller =
             Some(caller.subject().map_or_else(|| caller.name().into(), |subject| subject.shared()));
     }
@@ -389,7 +389,7 @@ impl StatsGuard {
     }
 
     /// Lets the router record its attempts for `request`.
-    pub fn follow(&self, request: &mut http::Request<Body>, deadline: Option<tokio::time::Instant>) {
+    pub fn attach_to(&self, request: &mut http::Request<Body>, deadline: Option<tokio::time::Instant>) {
         lock(&self.tracked_call.facts).deadline = deadline.map(tokio::time::Instant::into_std);
         request.extensions_mut().insert(self.tracked_call.clone());
     }
@@ -419,7 +419,7 @@ impl StatsGuard {
 
     /// Records the status, if these headers or trailers have one and the client has not given up. A TCP connection whose hang-up
     /// a node has judged to be a failure counts as UNAVAILABLE, whatever its status.
-    pub fn note(&self, headers: &HeaderMap) {
+    pub fn record_status(&self, headers: &HeaderMap) {
         let Some(status) = p2p_transport::status::code(headers) else { return };
         let code = Code::from_bytes(status.as_bytes());
         let mut facts = lock(&self.tracked_call.facts);
@@ -435,7 +435,7 @@ impl StatsGuard {
         } else if code != Code::Ok {
             facts.outcome = call_outcome(headers);
             let reason = reason_in(headers);
-            facts.reason = reason.map(|reason| reason.row().word);
+            facts.reason = reason.map(|reason| reason.row().label);
             if matches!(reason, Some(Reason::Denied | Reason::Unauthenticated)) {
                 facts.denial = status::read(headers).map(|status| status.message().into());
             }
@@ -458,7 +458,7 @@ impl StatsGuard {
 
     /// Records that this node has ended the call.
     pub(crate) fn fail(&self, fault: &Fault) {
-        self.note(&fault.to_trailers());
+        self.record_status(&fault.to_trailers());
     }
 }
 

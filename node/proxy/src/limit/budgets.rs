@@ -38,7 +38,7 @@ fn includes(allowed: &Allow, caller: &Caller) -> bool {
         return caller.principal == Principal::Anonymous && caller.workload().is_none();
     }
     // What a token permits is up to the access policy; here it only identifies the caller.
-    Requester { in_scope: true, ..caller.requester("") }.is(allowed)
+    Requester { in_scope: true, ..caller.requester("") }.is_among(allowed)
 }
 
 /// The current budgets.

@@ -45,7 +45,7 @@ struct Labels {
 
 /// How a call counts towards the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
+pub enum CallClass {
     /// A call by a client.
     Client,
     /// A call by an unauthenticated client. Such calls may fill only half of the node's capacity, so they never keep out
@@ -157,25 +157,25 @@ impl Calls {
     ///
     /// [`Reason::TooManyCalls`] at the client's limit, which is checked first, and [`Reason::Overloaded`] at the node's. A
     /// node that has used its share also gets the latter, because its clients' calls can go elsewhere.
-    pub(super) fn enter(self: &Arc<Self>, weight: Weight, client: impl Hash) -> Result<Slot, Fault> {
+    pub(super) fn enter(self: &Arc<Self>, weight: CallClass, client: impl Hash) -> Result<Slot, Fault> {
         let all_max = self.all_max.load(Ordering::Relaxed);
         let client_max = self.client_max.load(Ordering::Relaxed);
         let half = all_max.div_ceil(2);
         // `capacity` limits the calls of all clients together, and `own_max` the calls of this client.
         let (capacity, own_max) = match weight {
-            Weight::Vital => return self.enter_vital(client),
-            Weight::Watch => return self.enter_watch(client),
-            Weight::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
-            Weight::Forwarded => (all_max, half),
-            Weight::Client => (all_max, client_max),
-            Weight::Anonymous => (half, client_max),
+            CallClass::Vital => return self.enter_vital(client),
+            CallClass::Watch => return self.enter_watch(client),
+            CallClass::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
+            CallClass::Forwarded => (all_max, half),
+            CallClass::Client => (all_max, client_max),
+            CallClass::Anonymous => (half, client_max),
         };
         match self.calls.enter(client, capacity, own_max) {
             Ok(key) => {
                 self.in_progress.inc();
                 Ok(Slot { calls: self.clone(), kind: SlotKind::Call, key })
             }
-            Err(LimitReached::Client) if weight == Weight::Forwarded => Err(self.refuse(
+            Err(LimitReached::Client) if weight == CallClass::Forwarded => Err(self.refuse(
                 "peer",
                 Reason::Overloaded,
                 format!("this node has {half} calls from your node in progress, the maximum per node (half of calls_max); try another"),
@@ -250,7 +250,7 @@ impl Calls {
             if is_tcp { (&self.tcp_max, "connections_max") } else { (&self.all_max, "calls_max") };
         let half = limit.load(Ordering::Relaxed) / 2;
         // Anonymous clients have only half of the node's capacity to begin with.
-        let capacity = if client.is_stranger() { half / 2 } else { half };
+        let capacity = if client.is_anonymous() { half / 2 } else { half };
         // TCP connections have no limit per client here.
         let own_max = if is_tcp { usize::MAX } else { capacity.div_ceil(2) };
         let queue = if is_tcp { &self.queued_tcp } else { &self.queued_calls };
@@ -475,14 +475,14 @@ mod tests {
     #[test]
     fn a_client_at_its_own_limit_leaves_capacity_for_others() {
         let calls = calls(3, 2);
-        let first = calls.enter(Weight::Client, "a").expect("admitted");
-        let _second = calls.enter(Weight::Client, "a").expect("admitted");
-        let refused = calls.enter(Weight::Client, "a").expect_err("too many");
+        let first = calls.enter(CallClass::Client, "a").expect("admitted");
+        let _second = calls.enter(CallClass::Client, "a").expect("admitted");
+        let refused = calls.enter(CallClass::Client, "a").expect_err("too many");
         assert_eq!((refused.reason, refused.retry_after), (Reason::TooManyCalls, Some(RETRY_AFTER)));
-        let _other = calls.enter(Weight::Client, "b").expect("admitted");
-        assert_eq!(reason(calls.enter(Weight::Client, "c")), Reason::Overloaded);
+        let _other = calls.enter(CallClass::Client, "b").expect("admitted");
+        assert_eq!(reason(calls.enter(CallClass::Client, "c")), Reason::Overloaded);
         drop(first);
-        let _again = calls.enter(Weight::Client, "a").expect("admitted again");
+        let _again = calls.enter(CallClass::Client, "a").expect("admitted again");
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "client" }).get(), 1);
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "node" }).get(), 1);
     }
@@ -490,12 +490,13 @@ mod tests {
     #[test]
     fn a_lower_limit_applies_from_the_next_call_on() {
         let calls = calls(3, 2);
-        let _slots = [calls.enter(Weight::Client, "a"), calls.enter(Weight::Client, "a")].map(Result::unwrap);
+        let _slots =
+            [calls.enter(CallClass::Client, "a"), calls.enter(CallClass::Client, "a")].map(Result::unwrap);
         limit(&calls, 3, 1);
-        assert_eq!(reason(calls.enter(Weight::Client, "a")), Reason::TooManyCalls);
-        assert!(calls.enter(Weight::Client, "b").is_ok());
+        assert_eq!(reason(calls.enter(CallClass::Client, "a")), Reason::TooManyCalls);
+        assert!(calls.enter(CallClass::Client, "b").is_ok());
         limit(&calls, 2, 1);
-        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
+        assert_eq!(reason(calls.enter(CallClass::Client, "b")), Reason::Overloaded);
         assert_eq!([calls.all_max_gauge.get(), calls.client_max_gauge.get()], [2, 1]);
     }
 
@@ -503,16 +504,16 @@ mod tests {
     fn a_node_gets_half_of_the_capacity_and_admins_get_extra() {
         let calls = calls(4, 1);
         let enter = |weight, client| calls.enter(weight, client).expect("admitted");
-        let mut slots = vec![enter(Weight::Forwarded, "n"), enter(Weight::Forwarded, "n")];
-        assert_eq!(reason(calls.enter(Weight::Forwarded, "n")), Reason::Overloaded);
-        slots.extend([enter(Weight::Forwarded, "m"), enter(Weight::Client, "a")]);
-        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
-        slots.push(enter(Weight::Admin, "admin"));
-        assert_eq!(reason(calls.enter(Weight::Admin, "another")), Reason::Overloaded);
+        let mut slots = vec![enter(CallClass::Forwarded, "n"), enter(CallClass::Forwarded, "n")];
+        assert_eq!(reason(calls.enter(CallClass::Forwarded, "n")), Reason::Overloaded);
+        slots.extend([enter(CallClass::Forwarded, "m"), enter(CallClass::Client, "a")]);
+        assert_eq!(reason(calls.enter(CallClass::Client, "b")), Reason::Overloaded);
+        slots.push(enter(CallClass::Admin, "admin"));
+        assert_eq!(reason(calls.enter(CallClass::Admin, "another")), Reason::Overloaded);
         let counted = ["peer", "node"].map(|limit| calls.refused.get_or_create(&Labels { limit }).get());
         assert_eq!(counted, [1, 2]);
         // Health checks and gossip always get through.
-        slots.push(enter(Weight::Vital, "n"));
+        slots.push(enter(CallClass::Vital, "n"));
         drop(slots);
         assert!(calls.calls.is_empty(), "nothing is kept of calls that have ended");
     }
@@ -555,10 +556,11 @@ mod tests {
         let (calls, client) = (calls(16_384, 1024), Client::User(1));
         let queue_slots = Vec::from_iter(std::iter::from_fn(|| calls.enter_queue(&client, false).ok()));
         assert_eq!(queue_slots.len(), 4096);
-        let wait =
-            |queue_slot| (calls.enter(Weight::Client, &client).unwrap(), Slot::count_as_waiting(queue_slot));
+        let wait = |queue_slot| {
+            (calls.enter(CallClass::Client, &client).unwrap(), Slot::count_as_waiting(queue_slot))
+        };
         let waiting: Vec<_> = queue_slots.iter().map(wait).collect();
-        let running = Vec::from_iter(std::iter::from_fn(|| calls.enter(Weight::Client, &client).ok()));
+        let running = Vec::from_iter(std::iter::from_fn(|| calls.enter(CallClass::Client, &client).ok()));
         assert_eq!(running.len(), 1024);
         assert!(calls.enter_queue(&Client::User(2), false).is_ok());
         drop((waiting, running));
@@ -571,7 +573,7 @@ mod tests {
         let queue_slots = [(); 5].map(|()| calls.enter_queue(&client, false).unwrap());
         let mut slots = Vec::new();
         let [mut first, mut second, mut third, cancelled, last] = queue_slots.each_ref().map(|queue_slot| {
-            slots.push(calls.enter(Weight::Client, &client).unwrap());
+            slots.push(calls.enter(CallClass::Client, &client).unwrap());
             queue_slot.count_as_waiting()
         });
         assert!(first.try_release() && second.try_release() && !third.try_release());
@@ -596,11 +598,11 @@ mod tests {
     fn vital_calls_are_limited_per_client() {
         let calls = calls(1, 1);
         let mut slots: Vec<_> =
-            (0..VITAL_PER_CLIENT).map(|_| calls.enter(Weight::Vital, "n").expect("admitted")).collect();
-        assert_eq!(reason(calls.enter(Weight::Vital, "n")), Reason::TooManyCalls);
+            (0..VITAL_PER_CLIENT).map(|_| calls.enter(CallClass::Vital, "n").expect("admitted")).collect();
+        assert_eq!(reason(calls.enter(CallClass::Vital, "n")), Reason::TooManyCalls);
         assert_eq!(calls.refused.get_or_create(&Labels { limit: "vital" }).get(), 1);
-        slots.push(calls.enter(Weight::Vital, "m").expect("others have their own"));
-        slots.push(calls.enter(Weight::Client, "n").expect("and calls theirs"));
+        slots.push(calls.enter(CallClass::Vital, "m").expect("others have their own"));
+        slots.push(calls.enter(CallClass::Client, "n").expect("and calls theirs"));
         drop(slots);
         assert!(calls.vital.is_empty());
     }
@@ -608,10 +610,10 @@ mod tests {
     #[test]
     fn anonymous_clients_get_half_of_the_capacity() {
         let calls = calls(4, 4);
-        let _anonymous = [(); 2].map(|()| calls.enter(Weight::Anonymous, "s").expect("admitted"));
-        assert_eq!(reason(calls.enter(Weight::Anonymous, "t")), Reason::Overloaded);
-        let _known = [(); 2].map(|()| calls.enter(Weight::Client, "a").expect("admitted"));
-        assert_eq!(reason(calls.enter(Weight::Client, "b")), Reason::Overloaded);
+        let _anonymous = [(); 2].map(|()| calls.enter(CallClass::Anonymous, "s").expect("admitted"));
+        assert_eq!(reason(calls.enter(CallClass::Anonymous, "t")), Reason::Overloaded);
+        let _known = [(); 2].map(|()| calls.enter(CallClass::Client, "a").expect("admitted"));
+        assert_eq!(reason(calls.enter(CallClass::Client, "b")), Reason::Overloaded);
         let counted = ["strangers", "node"].map(|limit| calls.refused.get_or_create(&Labels { limit }).get());
         assert_eq!(counted, [1, 1]);
     }
@@ -619,10 +621,10 @@ mod tests {
     #[test]
     fn health_watches_have_their_own_limits() {
         let calls = calls(1, 1);
-        let watch = |client: usize| calls.enter(Weight::Watch, client);
+        let watch = |client: usize| calls.enter(CallClass::Watch, client);
         let mut slots: Vec<_> = (0..WATCHES_PER_CLIENT).map(|_| watch(0).expect("admitted")).collect();
         assert_eq!(reason(watch(0)), Reason::TooManyCalls);
-        let _call = calls.enter(Weight::Client, 0).expect("a call is no watch");
+        let _call = calls.enter(CallClass::Client, 0).expect("a call is no watch");
         for client in 1..WATCHES_MAX / WATCHES_PER_CLIENT {
             slots.extend((0..WATCHES_PER_CLIENT).map(|_| watch(client).expect("admitted")));
         }

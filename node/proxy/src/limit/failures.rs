@@ -29,14 +29,14 @@ const ADDRESSES_MAX: usize = 65_536;
 /// Failed handshakes per second of an address that is over its budget.
 const HANDSHAKES_PER_SECOND: u32 = 100;
 /// Invalid tokens per second of such an address. This is above the rate to which delayed refusals slow down a client.
-const TOKENS_PER_SECOND: u32 = 2 * super::LATE_PER_SECOND;
+const TOKENS_PER_SECOND: u32 = 2 * super::DELAYED_PER_SECOND;
 /// How far failures may be ahead of these rates before nothing is verified.
 const BACKLOG_TOLERATED: Duration = Duration::from_secs(2);
 /// How far ahead failures are counted, which bounds the recovery from a flood.
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 /// Addresses with too many failed authentications, and until when they are blocked.
-pub struct Failures<C: Clock> {
+pub struct AuthenticationFailures<C: Clock> {
     per_minute: AtomicU32,
     budget: ArcSwapOption<Budget<C>>,
     ledger: Ledger<C>,
@@ -50,13 +50,13 @@ pub struct Failures<C: Clock> {
     limit_gauge: Gauge,
 }
 
-impl<C: Clock> std::fmt::Debug for Failures<C> {
+impl<C: Clock> std::fmt::Debug for AuthenticationFailures<C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Failures")
     }
 }
 
-impl<C: Clock + Clone> Failures<C> {
+impl<C: Clock + Clone> AuthenticationFailures<C> {
     /// Has no limit until [`Self::limit_to`] sets one.
     pub(super) fn new(metrics: &Metrics, clock: C) -> Self {
         let ledger = Ledger::new(Keys::with_capacity(ADDRESSES_MAX), clock);
@@ -207,8 +207,8 @@ mod tests {
 
     const SHARED: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
-    fn failures(clock: &FakeRelativeClock) -> Failures<FakeRelativeClock> {
-        let failures = Failures::new(&Metrics::default(), clock.clone());
+    fn failures(clock: &FakeRelativeClock) -> AuthenticationFailures<FakeRelativeClock> {
+        let failures = AuthenticationFailures::new(&Metrics::default(), clock.clone());
         failures.limit_to(60);
         failures
     }

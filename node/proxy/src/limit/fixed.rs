@@ -4,7 +4,7 @@ use super::budget::{Budget, Ledger};
 use governor::clock::Clock;
 use p2p_auth::{
     Caller, exchange,
-    rights::{Concern, DEPLOY},
+    rights::{DEPLOY, DeployTarget},
 };
 
 /// Token exchanges per minute and client, and at once: enough for a large build matrix behind one address. Each
@@ -49,7 +49,7 @@ impl<C: Clock + Clone> FixedBudgets<C> {
         // Other callers would only be denied, and each denial is a line in the audit log.
         let may_deploy =
             caller.has_writing_token() || caller.is_admin_or_operator() || caller.user().is_some();
-        if may_deploy && DEPLOY.contains(&(path, Concern::OneService)) {
+        if may_deploy && DEPLOY.contains(&(path, DeployTarget::OneService)) {
             return Some(&self.deploys);
         }
         None

@@ -36,11 +36,11 @@ mod refusals;
 mod tests;
 
 pub(crate) use calls::WaitingGuard;
-pub use calls::{Slot, Weight};
-pub(crate) use failures::Failures;
+pub use calls::{CallClass, Slot};
+pub(crate) use failures::AuthenticationFailures;
 pub use layer::{Metered, RateLimitLayer};
-pub use refusals::LATE_PER_SECOND;
-pub(crate) use refusals::Refusals;
+pub use refusals::DELAYED_PER_SECOND;
+pub(crate) use refusals::RefusalDelays;
 
 use arc_swap::ArcSwap;
 use budget::Ledger;
@@ -146,7 +146,7 @@ impl Client {
     }
 
     /// Whether nothing but its address is known.
-    pub fn is_stranger(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         matches!(self, Self::Address(_))
     }
 }
@@ -193,8 +193,8 @@ pub struct Limits<C: Clock = MonotonicClock> {
     ledger: Ledger<C>,
     fixed: FixedBudgets<C>,
     calls: Arc<Calls>,
-    refusals: Refusals<C>,
-    failures: Failures<C>,
+    refusals: RefusalDelays<C>,
+    failures: AuthenticationFailures<C>,
     /// The requests that a rate limit has refused, by class.
     refused: Family<Labels, Counter>,
     /// The configured limits, as metrics.
@@ -224,14 +224,14 @@ impl<C: Clock + Clone> Limits<C> {
             classes.map(|class| Labels { class }),
         );
         let ledger = Ledger::new(Keys::register(metrics), clock.clone());
-        let refusals = Refusals::register(metrics, &ledger);
+        let refusals = RefusalDelays::register(metrics, &ledger);
         let limits = Self {
             budgets: ArcSwap::from_pointee(Budgets::default()),
             fixed: FixedBudgets::new(&ledger),
             ledger,
             calls: Calls::register(metrics),
             refusals,
-            failures: Failures::new(metrics, clock),
+            failures: AuthenticationFailures::new(metrics, clock),
             refused,
             limit_metrics: LimitMetrics::register(metrics),
         };
@@ -250,12 +250,13 @@ impl<C: Clock + Clone> Limits<C> {
     }
 
     /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is the kind of call, which selects its
-    /// limits. An ordinary call, [`Weight::Client`], gets other limits if it comes from an anonymous client, an admin or a node.
+    /// limits. An ordinary call, [`CallClass::Client`], gets other limits if it comes from an anonymous client, an admin or a
+    /// node.
     ///
     /// # Errors
     ///
     /// [`Reason::TooManyCalls`] at the limit of the client, [`Reason::Overloaded`] at that of this node.
-    pub fn enter(&self, weight: Weight, class: RateClass, caller: &Caller) -> Result<Slot, Fault> {
+    pub fn enter(&self, weight: CallClass, class: RateClass, caller: &Caller) -> Result<Slot, Fault> {
         match caller.connection.peer() {
             Some(node) => self.enter_from_node(weight, class, node),
             None => self.enter_from_client(weight, caller),
@@ -263,12 +264,12 @@ impl<C: Clock + Clone> Limits<C> {
     }
 
     /// Counts a call that comes from another `node`. A node is a single client, whomever it calls for.
-    fn enter_from_node(&self, weight: Weight, class: RateClass, node: &NodeId) -> Result<Slot, Fault> {
+    fn enter_from_node(&self, weight: CallClass, class: RateClass, node: &NodeId) -> Result<Slot, Fault> {
         match weight {
-            Weight::Client => self.calls.enter(Weight::Forwarded, node),
+            CallClass::Client => self.calls.enter(CallClass::Forwarded, node),
             // Each class is counted separately, so that the node's other calls take no slots from its gossip.
-            Weight::Vital => self.calls.enter(weight, (node, class)),
-            Weight::Anonymous | Weight::Admin | Weight::Forwarded | Weight::Watch => {
+            CallClass::Vital => self.calls.enter(weight, (node, class)),
+            CallClass::Anonymous | CallClass::Admin | CallClass::Forwarded | CallClass::Watch => {
                 self.calls.enter(weight, node)
             }
         }
@@ -276,16 +277,16 @@ impl<C: Clock + Clone> Limits<C> {
 
     /// Counts a call that enters the cluster at this node. Anonymous clients get less capacity than other clients, and admins
     /// more.
-    fn enter_from_client(&self, weight: Weight, caller: &Caller) -> Result<Slot, Fault> {
+    fn enter_from_client(&self, weight: CallClass, caller: &Caller) -> Result<Slot, Fault> {
         let client = Client::of(caller);
-        if weight == Weight::Watch && is_identified(caller) {
+        if weight == CallClass::Watch && is_identified(caller) {
             return self.calls.enter_identified_watch(client);
         }
-        if weight == Weight::Client && client.is_stranger() {
-            return self.calls.enter(Weight::Anonymous, client);
+        if weight == CallClass::Client && client.is_anonymous() {
+            return self.calls.enter(CallClass::Anonymous, client);
         }
-        if weight == Weight::Client && caller.is_admin_or_operator() {
-            return self.calls.enter(Weight::Admin, client);
+        if weight == CallClass::Client && caller.is_admin_or_operator() {
+            return self.calls.enter(CallClass::Admin, client);
         }
         self.calls.enter(weight, client)
     }
@@ -311,7 +312,7 @@ impl<C: Clock + Clone> Limits<C> {
 
     /// Counts a parked connection, which waits for its client to resume it. No limit applies. `node` is its entry node, or `None`
     /// if it has entered the cluster here.
-    pub fn keep_connection(&self, node: Option<&NodeId>) -> Slot {
+    pub fn enter_parked_connection(&self, node: Option<&NodeId>) -> Slot {
         self.calls.add_tcp(node, ())
     }
 
@@ -327,12 +328,12 @@ impl<C: Clock + Clone> Limits<C> {
     }
 
     /// The delays of refusals.
-    pub fn refusals(&self) -> &Refusals<C> {
+    pub fn refusals(&self) -> &RefusalDelays<C> {
         &self.refusals
     }
 
     /// The failed authentications.
-    pub fn failures(&self) -> &Failures<C> {
+    pub fn failures(&self) -> &AuthenticationFailures<C> {
         &self.failures
     }
 

@@ -4,7 +4,7 @@
 //! the processor from all other clients, whatever its limit is. Beyond [`PROMPT_PER_SECOND`] refusals a second, each refusal is
 //! delayed by about half a second ([`DELAY`]): a client has a limited number of calls in flight, so it cannot send faster than it
 //! gets responses. The delays are random, since a thousand refusals sent at once would be retried at once. If the client still
-//! causes more than [`LATE_PER_SECOND`] refusals, its connections are read more slowly ([`p2p_auth::pace`]).
+//! causes more than [`DELAYED_PER_SECOND`] refusals, its connections are read more slowly ([`p2p_auth::pace`]).
 //!
 //! Delayed refusals take memory, so only [`WAITING_MAX`] can wait. A client with many connections could use up that limit, and
 //! further refusals would be sent at once. So a client that is refused thousands of times a second loses its connections.
@@ -27,7 +27,7 @@ const PROMPT_PER_SECOND: u32 = 100;
 /// The delay of further refusals.
 const DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(750);
 /// Maximum number of delayed refusals per second for which the connections of one client are read.
-pub const LATE_PER_SECOND: u32 = 1024;
+pub const DELAYED_PER_SECOND: u32 = 1024;
 /// The longest time for which a connection is not read.
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of delayed refusals; more are sent at once.
@@ -38,18 +38,18 @@ const FLOOD_PER_SECOND: u32 = 8192;
 const FLOOD_BURST: u32 = 2048;
 
 /// Decides which refusals are delayed.
-pub struct Refusals<C: Clock> {
+pub struct RefusalDelays<C: Clock> {
     /// The budget of refusals that are sent without delay.
     prompt_budget: Option<Budget<C>>,
     /// The budget of delayed refusals.
     delayed_budget: Option<Budget<C>>,
-    /// Keeps to [`LATE_PER_SECOND`].
+    /// Keeps to [`DELAYED_PER_SECOND`].
     pacer: Pacer,
     waiting: Gauge,
     closed: Counter,
 }
 
-impl<C: Clock + Clone> Refusals<C> {
+impl<C: Clock + Clone> RefusalDelays<C> {
     pub(super) fn register(metrics: &Metrics, ledger: &Ledger<C>) -> Self {
         let waiting = metrics.create(
             "rate_limit_refusals_waiting",
@@ -66,7 +66,7 @@ impl<C: Clock + Clone> Refusals<C> {
         );
         let prompt_budget = Budget::new(PROMPT_PER_SECOND * 60, PROMPT_PER_SECOND, ledger);
         let delayed_budget = Budget::new(FLOOD_PER_SECOND * 60, FLOOD_BURST, ledger);
-        let pacer = Pacer::new(LATE_PER_SECOND, READ_DELAY_MAX, ledger);
+        let pacer = Pacer::new(DELAYED_PER_SECOND, READ_DELAY_MAX, ledger);
         Self { prompt_budget, delayed_budget, pacer, waiting, closed }
     }
 
@@ -97,7 +97,7 @@ impl<C: Clock + Clone> Refusals<C> {
         // 3. Any other refusal is delayed, unless too many are waiting already.
         if self.waiting.get() < WAITING_MAX {
             if let Some(pace) = connection.and_then(Connection::pace) {
-                pace.rest(self.pacer.record(client, ledger));
+                pace.pause_reading(self.pacer.record(client, ledger));
             }
             add_delay(&mut fault, rand::random_range(DELAY));
         }
@@ -105,19 +105,19 @@ impl<C: Clock + Clone> Refusals<C> {
     }
 
     /// The delay before `fault` is sent, if it has one.
-    pub fn wait(&self, fault: &Fault) -> Option<Wait> {
-        fault.late.map(|late| {
+    pub fn wait(&self, fault: &Fault) -> Option<RefusalDelay> {
+        fault.response_delay.map(|delay| {
             self.waiting.inc();
-            Wait { sleep: Box::pin(tokio::time::sleep(late)), waiting: self.waiting.clone() }
+            RefusalDelay { sleep: Box::pin(tokio::time::sleep(delay)), waiting: self.waiting.clone() }
         })
     }
 }
 
 /// Delays `fault`. Its `retry_after` is shortened by the delay, also in its message.
-fn add_delay(fault: &mut Fault, late: Duration) {
-    fault.late = Some(late);
+fn add_delay(fault: &mut Fault, delay: Duration) {
+    fault.response_delay = Some(delay);
     if let Some(retry_after) = fault.retry_after {
-        let remaining = retry_after.saturating_sub(late);
+        let remaining = retry_after.saturating_sub(delay);
         fault.retry_after = Some(remaining);
         if let Some(problem) = fault.message.strip_suffix(&retry_in(retry_after)) {
             fault.message = format!("{problem}{}", retry_in(remaining));
@@ -127,12 +127,12 @@ fn add_delay(fault: &mut Fault, late: Duration) {
 
 /// The delay of one refusal.
 #[derive(Debug)]
-pub struct Wait {
+pub struct RefusalDelay {
     sleep: Pin<Box<Sleep>>,
     waiting: Gauge,
 }
 
-impl Future for Wait {
+impl Future for RefusalDelay {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut std::task::Context<'_>) -> std::task::Poll<()> {
@@ -140,7 +140,7 @@ impl Future for Wait {
     }
 }
 
-impl Drop for Wait {
+impl Drop for RefusalDelay {
     fn drop(&mut self) {
         self.waiting.dec();
     }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
     use crate::limit::{keys::Keys, rate_limit_fault};
     use governor::clock::FakeRelativeClock;
-    use p2p_auth::revocation::Live;
+    use p2p_auth::revocation::LiveConnections;
     use p2p_transport::error::Reason;
     use p2p_types::Principal;
 
@@ -159,7 +159,7 @@ mod tests {
     async fn only_a_client_that_is_refused_often_gets_delayed_refusals() {
         let clock = FakeRelativeClock::default();
         let ledger = Ledger::new(Keys::with_capacity(1024), clock.clone());
-        let refusals = Refusals::register(&Metrics::default(), &ledger);
+        let refusals = RefusalDelays::register(&Metrics::default(), &ledger);
         let refuse = |address: [u8; 4]| {
             let fault = rate_limit_fault("too many", "key", Duration::from_secs(7));
             refusals.record(&Client::at(address.into()), None, fault, &ledger)
@@ -169,17 +169,17 @@ mod tests {
             assert!(refusals.wait(&refuse(flooder)).is_none());
         }
         let fault = refuse(flooder);
-        let late = fault.late.expect("late");
-        assert!(DELAY.contains(&late), "{late:?}");
-        let remaining = Duration::from_secs(7) - late;
+        let delay = fault.response_delay.expect("late");
+        assert!(DELAY.contains(&delay), "{delay:?}");
+        let remaining = Duration::from_secs(7) - delay;
         assert_eq!(fault.retry_after, Some(remaining), "from when it is told");
         assert_eq!(fault.message, format!("too many (key); retry in {:.1} s", remaining.as_secs_f64()));
-        assert_ne!(refuse(flooder).late, fault.late, "each has a time of its own");
+        assert_ne!(refuse(flooder).response_delay, fault.response_delay, "each has a time of its own");
         assert!(refusals.wait(&refuse([192, 0, 2, 2])).is_none(), "somebody else");
         let (since, wait) = (tokio::time::Instant::now(), refusals.wait(&fault).expect("late"));
         assert_eq!(refusals.waiting.get(), 1);
         wait.await;
-        assert!((late..late + Duration::from_millis(2)).contains(&since.elapsed()));
+        assert!((delay..response_delay + Duration::from_millis(2)).contains(&since.elapsed()));
         assert_eq!(refusals.waiting.get(), 0);
         clock.advance(Duration::from_secs(1));
         assert!(refusals.wait(&refuse(flooder)).is_none(), "it has slowed down");
@@ -188,10 +188,10 @@ mod tests {
     #[test]
     fn a_client_that_is_refused_thousands_of_times_a_second_loses_its_connection() {
         let ledger = Ledger::new(Keys::with_capacity(1024), FakeRelativeClock::default());
-        let refusals = Refusals::register(&Metrics::default(), &ledger);
+        let refusals = RefusalDelays::register(&Metrics::default(), &ledger);
         let address = [192, 0, 2, 1].into();
-        let live = Live::default().register(Principal::Anonymous, Vec::new());
-        let connection = Connection::new(address, Principal::Anonymous).closed_by(live.clone());
+        let live = LiveConnections::default().register(Principal::Anonymous, Vec::new());
+        let connection = Connection::new(address, Principal::Anonymous).with_live_connection(live.clone());
         let refuse = |connection| {
             let fault = Fault::new(Reason::RateLimited, "too many");
             refusals.record(&Client::at(address), connection, fault, &ledger)
@@ -199,7 +199,7 @@ mod tests {
         for _ in 0..PROMPT_PER_SECOND + FLOOD_BURST {
             refuse(Some(&connection));
         }
-        assert!(refuse(None).late.is_none(), "it has no more places");
+        assert!(refuse(None).response_delay.is_none(), "it has no more places");
         assert!(!live.is_closed(), "others use the connection, too");
         refuse(Some(&connection));
         refuse(Some(&connection));

@@ -357,12 +357,12 @@ fn health_watches_with_credentials_have_their_own_limit() {
     let fixture = Fixture::new("calls_max: 300\ncalls_per_client_max: 200");
     let watch = |caller: &Caller| {
         fixture.charge(RateClass::Health, HEALTH_WATCH, caller).ok()?;
-        fixture.limits.enter(Weight::Watch, RateClass::Health, caller).ok()
+        fixture.limits.enter(CallClass::Watch, RateClass::Health, caller).ok()
     };
     let fill = |caller: Caller| Vec::from_iter(std::iter::from_fn(|| watch(&caller)));
     let slots = [subject("shop"), certificate("spiffe://c/admin/ann"), anonymous("192.0.2.7")].map(fill);
     assert_eq!(slots.each_ref().map(Vec::len), [200, 100, 50]);
-    assert!(fixture.limits.enter(Weight::Client, RateClass::Grpc, &subject("shop")).is_ok());
+    assert!(fixture.limits.enter(CallClass::Client, RateClass::Grpc, &subject("shop")).is_ok());
     assert_eq!(fixture.pass(RateClass::Health, "grpc.health.v1.Health/Check", &subject("shop"), 60), 50);
     drop(slots);
     assert_eq!(fixture.sample("p2p_health_watches"), Some(0.0));

@@ -2,7 +2,7 @@
 //!
 //! The later registration is refused. If two nodes did not know of each other, `precedence` keeps their calls apart.
 
-use super::{Cause, Offer, Registry, overruled::published, precedence::packages};
+use super::{Offer, OverruleCause, Registry, overruled::published, precedence::packages};
 use p2p_proto::v1::{Coverage, ServiceRecord};
 use p2p_types::{NodeId, ServiceName};
 use std::collections::BTreeMap;
@@ -115,6 +115,9 @@ impl Registry {
 
     /// Whether the policy lets `node` provide `name`. A policy that only audits permits every node.
     fn is_permitted(&self, node: &NodeId, name: &str) -> bool {
-        !matches!(Cause::in_policy(self.policy.load().as_deref(), node, name), Some(Cause::Ignored(_)))
+        !matches!(
+            OverruleCause::in_policy(self.policy.load().as_deref(), node, name),
+            Some(OverruleCause::Ignored(_))
+        )
     }
 }

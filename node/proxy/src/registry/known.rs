@@ -3,7 +3,7 @@
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
 //! the names on disk until the provider has withdrawn them.
 
-use super::{Cause, Method, Registry, precedence::packages, upkeep::Upkeep};
+use super::{Method, OverruleCause, Registry, precedence::packages, upkeep::Upkeep};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::{MemberState, ServiceRecord, ServiceState};
@@ -279,7 +279,7 @@ impl Registry {
     }
 
     /// Whether a call waits for a restarting provider.
-    pub fn holds_calls(&self) -> bool {
+    pub fn has_waiting_calls(&self) -> bool {
         self.waiting_calls.get() > 0
     }
 
@@ -336,7 +336,10 @@ impl Registry {
 
     /// Whether an enforced policy forbids `node` to provide `service`.
     fn is_ignored(&self, node: &NodeId, service: &str) -> bool {
-        matches!(Cause::in_policy(self.policy.load().as_deref(), node, service), Some(Cause::Ignored(_)))
+        matches!(
+            OverruleCause::in_policy(self.policy.load().as_deref(), node, service),
+            Some(OverruleCause::Ignored(_))
+        )
     }
 
     /// The publishers of `service`, or else of the narrowest pattern that covers it; `None` if there is no publisher.

@@ -62,14 +62,14 @@ const BOUNDS: [Duration; 12] = [
 
 /// This node's role for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum RequestRole {
     /// The request entered the cluster here.
     Entry,
     /// Another node forwarded the request here.
     Provider,
 }
 
-const PARTS: [(Part, &str); 2] = [(Part::Entry, "entry"), (Part::Provider, "provider")];
+const PARTS: [(RequestRole, &str); 2] = [(RequestRole::Entry, "entry"), (RequestRole::Provider, "provider")];
 
 /// Metrics of all requests at this node.
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ pub struct MethodMetrics(Arc<MethodCounts>);
 
 #[derive(Debug)]
 struct MethodCounts {
-    /// The counts for each `Part`.
+    /// The counts for each `RequestRole`.
     by_part: [PartCounts; PARTS.len()],
     /// Requests that entered here and failed.
     failed: AtomicU64,
@@ -114,7 +114,7 @@ struct MethodCounts {
     balancers: Mutex<BTreeMap<u64, Arc<MethodState>>>,
 }
 
-/// The requests of one `Part`, by gRPC code and by duration.
+/// The requests of one `RequestRole`, by gRPC code and by duration.
 #[derive(Debug)]
 struct PartCounts {
     codes: [AtomicU64; CODES],
@@ -130,7 +130,7 @@ impl PartCounts {
 /// A request that has begun.
 #[derive(Debug)]
 pub struct MetricsGuard {
-    part: Part,
+    part: RequestRole,
     /// The slot that tracks its age, if it is unary.
     index: Option<SlotIndex>,
     /// Whether its duration says nothing about the service.
@@ -169,7 +169,7 @@ impl MethodMetrics {
     }
 
     /// Records the start of a request. Pass the result to [`Self::finish`].
-    pub fn begin(&self, part: Part, now: Instant) -> MetricsGuard {
+    pub fn begin(&self, part: RequestRole, now: Instant) -> MetricsGuard {
         let InFlight { unary, streams } = &*self.0.in_flight;
         let index = match self.0.streaming {
             StreamingKind::Unary => Some(unary.begin(now)),
@@ -196,7 +196,7 @@ impl MethodMetrics {
     /// Counts a request that has ended.
     pub fn finish(&self, guard: &MetricsGuard, code: Code, outcome: CallOutcome, duration: Duration) {
         let code = crate::insight::counted_code(code, outcome);
-        if guard.part == Part::Entry && outcome.class().failed {
+        if guard.part == RequestRole::Entry && outcome.class().failed {
             self.0.failed.fetch_add(1, Ordering::Relaxed);
         }
         self.withdraw(guard);
@@ -204,7 +204,7 @@ impl MethodMetrics {
         part_counts.codes[code as usize].fetch_add(1, Ordering::Relaxed);
         if !guard.is_stream {
             part_counts.durations.observe(duration);
-            self.called(code, duration);
+            self.count_traffic(code, duration);
         } else if let Some(traffic) = &self.0.traffic {
             // Any kind of stream keeps the duration out of the traffic.
             traffic.ended(StreamingKind::Server, code, duration);
@@ -222,7 +222,7 @@ impl MethodMetrics {
 
     /// Counts a call in the users' traffic only. That is all for a generic call, which arrives as part of a request for another
     /// method.
-    pub fn called(&self, code: Code, duration: Duration) {
+    pub fn count_traffic(&self, code: Code, duration: Duration) {
         if let Some(traffic) = &self.0.traffic {
             traffic.ended(self.0.streaming, code, duration);
         }
@@ -238,7 +238,7 @@ impl MethodMetrics {
     fn parts(&self) -> impl Iterator<Item = (&'static str, &PartCounts)> {
         let provided = self.0.provided.load(Ordering::Relaxed);
         PARTS.into_iter().zip(&self.0.by_part).filter_map(move |((part, label), part_counts)| {
-            let may_arrive = part == Part::Entry || provided;
+            let may_arrive = part == RequestRole::Entry || provided;
             if may_arrive || part_counts.was_called() { Some((label, part_counts)) } else { None }
         })
     }

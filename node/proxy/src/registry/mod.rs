@@ -28,14 +28,14 @@ pub(crate) mod traffic;
 mod undescribed;
 mod upkeep;
 
-pub use crate::endpoint::{Endpoint, Snapshot};
+pub use crate::endpoint::{Endpoint, EndpointSnapshot};
 pub use known::KnownServices;
 pub(crate) use known::names;
 pub(crate) use metrics::MethodMetrics;
-pub use metrics::{MetricsGuard, Part};
-pub use overruled::{Cause, Overruled};
+pub use metrics::{MetricsGuard, RequestRole};
+pub use overruled::{OverruleCause, Overruled};
 pub use process::Timeouts;
-pub(crate) use process::{Described, Offer, Process};
+pub(crate) use process::{DescribedService, Offer, Process};
 pub(crate) use service::Handler;
 pub use service::{LocalService, ServiceError};
 pub(crate) use table::LocalProvider;

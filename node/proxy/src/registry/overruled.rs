@@ -18,12 +18,12 @@ pub struct Overruled {
     /// The provider.
     pub node: NodeId,
     /// Why the provider gets no calls.
-    pub cause: Cause,
+    pub cause: OverruleCause,
 }
 
 /// Why a provider gets no calls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum OverruleCause {
     /// The entry of `providers` in this line of the policy does not list it.
     Ignored(u64),
     /// The entry in this line does not list the provider, but the policy only audits, so the provider does get calls.
@@ -31,7 +31,7 @@ pub enum Cause {
     /// Another provider has registered a narrower name.
     Outranked {
         /// The first such provider.
-        by: NodeId,
+        winner: NodeId,
         /// Its name or pattern.
         name: String,
         /// Whether the policy has an entry of `providers` for the service. That entry lists the outranked provider, which would
@@ -40,7 +40,7 @@ pub enum Cause {
     },
 }
 
-impl fmt::Display for Cause {
+impl fmt::Display for OverruleCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ignored(line) => {
@@ -52,14 +52,14 @@ impl fmt::Display for Cause {
                     "not listed by `providers` in line {line} of the policy, and ignored once that is enforced"
                 )
             }
-            Self::Outranked { by, name, .. } => {
-                write!(f, "outranked by {by}, which has registered the narrower name {name}")
+            Self::Outranked { winner, name, .. } => {
+                write!(f, "outranked by {winner}, which has registered the narrower name {name}")
             }
         }
     }
 }
 
-impl Cause {
+impl OverruleCause {
     /// Why `policy` objects to `node` as a provider of `service`, if it does.
     pub(crate) fn in_policy(policy: Option<&Policy>, node: &NodeId, service: &str) -> Option<Self> {
         let policy = policy?;
@@ -84,7 +84,7 @@ impl Cause {
             return None;
         }
         let permitted = policy.is_some_and(|policy| policy.providers_of(service).is_some());
-        Some(Self::Outranked { by: winner.clone(), name: name.to_owned(), permitted })
+        Some(Self::Outranked { winner: winner.clone(), name: name.to_owned(), permitted })
     }
 }
 
@@ -111,8 +111,8 @@ impl Registry {
         for name in names {
             let winners = precedence.winners(&name);
             for (node, record) in precedence.candidates(&name) {
-                let cause = Cause::in_policy(policy, node, &name)
-                    .or_else(|| Cause::outranked((node, record), winners, &name, policy));
+                let cause = OverruleCause::in_policy(policy, node, &name)
+                    .or_else(|| OverruleCause::outranked((node, record), winners, &name, policy));
                 if let Some(cause) = cause {
                     overruled.insert(Overruled { service: name.clone(), node: node.clone(), cause });
                 }
@@ -122,8 +122,8 @@ impl Registry {
     }
 
     /// Why the policy objects to this node as a provider of `service`, if it does.
-    pub(crate) fn objection(&self, service: &str) -> Option<Cause> {
-        Cause::in_policy(self.policy.load().as_deref(), &self.node, service)
+    pub(crate) fn policy_exclusion(&self, service: &str) -> Option<OverruleCause> {
+        OverruleCause::in_policy(self.policy.load().as_deref(), &self.node, service)
     }
 }
 

@@ -54,7 +54,7 @@ impl Timeouts {
 
 /// A service with its schema.
 #[derive(Clone, Debug)]
-pub(crate) struct Described {
+pub(crate) struct DescribedService {
     pub(crate) name: ServiceName,
     pub(crate) schema: Arc<Schema>,
     pub(crate) methods: Vec<MethodInfo>,
@@ -72,7 +72,7 @@ pub(crate) struct Offer {
     /// Whether `name` begins with a namespace.
     pub(crate) namespaced: bool,
     /// The services below `name` that its schema has; empty without a schema.
-    pub(crate) described: Arc<[Described]>,
+    pub(crate) described: Arc<[DescribedService]>,
 }
 
 impl Offer {
@@ -82,7 +82,7 @@ impl Offer {
         std::iter::once(&self.name).chain(described.filter(|name| **name != self.name))
     }
 
-    fn service(&self, name: &str) -> Option<&Described> {
+    fn service(&self, name: &str) -> Option<&DescribedService> {
         self.described.iter().find(|service| service.name.as_str() == name)
     }
 

@@ -1,6 +1,6 @@
 //! A process behind this node, for tests that send it nothing.
 
-use super::{Described, Offer, Process, Registry, Timeouts};
+use super::{DescribedService, Offer, Process, Registry, Timeouts};
 use crate::endpoint::Transport;
 use p2p_config::InstanceName;
 use p2p_proto::v1::{Coverage, Idempotency, ServiceState, StreamingKind};
@@ -29,7 +29,7 @@ pub(crate) fn host_orders(registry: &Registry, streaming: StreamingKind, state: 
         timeouts: Timeouts::default(),
         protocol: Protocol::Grpc,
         namespaced: false,
-        described: Arc::new([Described { name: name.clone(), schema: SCHEMA.clone(), methods }]),
+        described: Arc::new([DescribedService { name: name.clone(), schema: SCHEMA.clone(), methods }]),
     };
     let process = Process {
         offer,

@@ -2,10 +2,10 @@
 
 use super::{
     forwarded::ForwardedBody,
-    outcome::{self, AttemptError, CUT},
+    outcome::{self, AttemptError, CUT_BY_SERVER},
 };
 use crate::{
-    endpoint::moment,
+    endpoint::monotonic_time,
     insight::counted_code,
     registry::{Endpoint, Method},
     upstream::hang_up,
@@ -18,7 +18,7 @@ use p2p_transport::{
     error::attempt_outcome,
     http_call,
     liveness::{Liveness, OutageGuard},
-    replay::is_reset_here,
+    replay::is_local_reset,
     tcp,
 };
 use p2p_types::{MonotonicTime, ProtocolRules, outcome::CallOutcome};
@@ -77,7 +77,7 @@ pub(super) struct Attempt {
 }
 
 fn now() -> MonotonicTime {
-    moment(Instant::now())
+    monotonic_time(Instant::now())
 }
 
 impl Attempt {
@@ -90,7 +90,7 @@ impl Attempt {
         now: Instant,
     ) -> Self {
         provider.in_flight.fetch_add(1, Relaxed);
-        let began = moment(now);
+        let began = monotonic_time(now);
         Self {
             provider: provider.clone(),
             method: method.balancer().clone(),
@@ -219,7 +219,7 @@ impl Attempt {
             if !tcp::has_payload(length) {
                 return;
             }
-            self.method.note_bytes();
+            self.method.record_bytes();
         }
         if let Some(bytes) = &mut self.response_bytes {
             *bytes += length as u64;
@@ -256,7 +256,7 @@ impl Attempt {
 
     /// Records the `outcome` of the status in `headers`.
     fn report_status(&mut self, outcome: CallOutcome, headers: &HeaderMap) {
-        self.is_cut_by_server = outcome == CallOutcome::Reset && headers.contains_key(CUT);
+        self.is_cut_by_server = outcome == CallOutcome::Reset && headers.contains_key(CUT_BY_SERVER);
         self.report(outcome);
     }
 
@@ -275,7 +275,7 @@ impl Attempt {
     /// Records that the connection or stream broke, which counts as a failure unless this side reset it.
     pub(super) fn record_broken(&mut self, error: &(dyn Error + 'static)) {
         self.code = Some(Code::Unavailable);
-        self.report(if is_reset_here(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
+        self.report(if is_local_reset(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
     /// Reports `outcome` to the balancer. After the first outcome, only a reset is still reported.
@@ -357,7 +357,7 @@ impl Drop for Attempt {
         if let Some(upstream) = self.provider.upstream()
             && let Some(code) = self.code
         {
-            upstream.count(code);
+            upstream.count_attempt(code);
         }
     }
 }

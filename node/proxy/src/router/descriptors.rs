@@ -1,12 +1,12 @@
 //! Schemas of services on other nodes: fetched from a provider, verified against the digest in its signed record, and cached.
 
-use super::within;
+use super::with_deadline;
 use crate::registry::{Endpoint, Method, Registry};
 use bytes::Bytes;
 use p2p_balancer::Condition;
 use p2p_peer::PeerPool;
 use p2p_proto::v1::{GetDescriptorsRequest, registry_service_client::RegistryServiceClient};
-use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema, cache::Decoded, sha256};
+use p2p_schema::{MAX_DESCRIPTOR_BYTES, Schema, cache::DecodeResult, sha256};
 use p2p_telemetry::Metrics;
 use p2p_transport::error::{Fault, Reason};
 use prometheus_client::metrics::counter::Counter;
@@ -62,7 +62,7 @@ impl Descriptors {
                 None => self.fetch(method, digest).await,
             }
         };
-        within(Some(Instant::now() + DESCRIPTOR_TIMEOUT), fetched).await?
+        with_deadline(Some(Instant::now() + DESCRIPTOR_TIMEOUT), fetched).await?
     }
 
     /// Why a method has no descriptors, and how to add them.
@@ -115,7 +115,7 @@ impl Descriptors {
         providers.sort_by_cached_key(|provider| provider.condition() == Condition::Unreachable);
         for provider in providers.iter().take(PROVIDERS_MAX) {
             let deadline = Some(Instant::now() + PROVIDER_TIMEOUT);
-            let encoded = match within(deadline, self.fetch_from(provider, service)).await {
+            let encoded = match with_deadline(deadline, self.fetch_from(provider, service)).await {
                 Ok(Ok(encoded)) => encoded,
                 Ok(Err(fault)) | Err(fault) => {
                     last_fault = fault;
@@ -165,7 +165,7 @@ fn unusable(service: &str, reason: &str) -> Fault {
 
 /// Parses the descriptors that a provider sent for `digest`, and counts a refusal in `refused`. Returns `None` if they do
 /// not match the digest.
-fn verify_and_decode(digest: [u8; 32], encoded: Bytes, refused: &Counter) -> Option<Decoded> {
+fn verify_and_decode(digest: [u8; 32], encoded: Bytes, refused: &Counter) -> Option<DecodeResult> {
     if sha256(&encoded) != digest {
         refused.inc();
         return None;

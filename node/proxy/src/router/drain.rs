@@ -6,7 +6,7 @@ use super::{
     steer::{Instances, NO_LABELS},
     timeout::Deadlines,
 };
-use crate::registry::{Cause, Method};
+use crate::registry::{Method, OverruleCause};
 use http::HeaderMap;
 use p2p_gossip::engine::View;
 use p2p_policy::{Instance, Route};
@@ -39,8 +39,9 @@ pub(super) fn check(
 
     let mut restored_instances = Vec::new();
     for publisher in publishers(name, here, &own_records, &view) {
-        let exclusion = Cause::in_policy(policy.policy().map(AsRef::as_ref), publisher.node, name.as_str());
-        if matches!(exclusion, Some(Cause::Ignored(_))) {
+        let exclusion =
+            OverruleCause::in_policy(policy.policy().map(AsRef::as_ref), publisher.node, name.as_str());
+        if matches!(exclusion, Some(OverruleCause::Ignored(_))) {
             response.excluded_nodes.push(publisher.node.to_string());
         } else {
             restored_instances

@@ -1,7 +1,7 @@
 //! The endpoints that may serve a call, as the balancer sees them.
 
 use crate::{
-    endpoint::{Endpoint, moment},
+    endpoint::{Endpoint, monotonic_time},
     registry::Method,
 };
 use p2p_auth::Caller;
@@ -82,7 +82,7 @@ pub(super) struct Endpoints<'a> {
 }
 
 fn is_healthy(candidate: Candidate) -> bool {
-    !matches!(candidate.gate, CircuitStatus::Open { .. })
+    !matches!(candidate.status, CircuitStatus::Open { .. })
 }
 
 impl<'a> Endpoints<'a> {
@@ -173,13 +173,16 @@ impl<'a> Endpoints<'a> {
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
         let picker = Picker {
             method: state,
-            workload: call_kind,
+            kind: call_kind,
             timeout: deadline.map(|deadline| deadline.saturating_duration_since(now)),
             tiers,
             rotation: self.rotation.unwrap_or(rotation),
         };
-        let nth =
-            picker.pick(moment(now), |nth| self.subchannel(self.nth_preferred(nth)), &mut rand::rng())?;
+        let nth = picker.pick(
+            monotonic_time(now),
+            |nth| self.subchannel(self.nth_preferred(nth)),
+            &mut rand::rng(),
+        )?;
         Some(self.nth_preferred(nth))
     }
 
@@ -197,9 +200,9 @@ impl<'a> Endpoints<'a> {
 
     /// The endpoints that are neither ejected nor due for a trial, or all if there is no such endpoint.
     pub(super) fn healthy_or_all(self, method: &Method) -> Vec<Arc<Endpoint>> {
-        let now = moment(Instant::now());
+        let now = monotonic_time(Instant::now());
         let has_closed_circuit = |endpoint: &Arc<Endpoint>| {
-            endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed()).gate
+            endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed()).status
                 == CircuitStatus::Closed
         };
         let mut endpoints = [self.local, self.remote].concat();
@@ -216,7 +219,7 @@ impl<'a> Endpoints<'a> {
         method: &'a Method,
         tried: &[usize],
     ) -> impl Fn(usize) -> Candidate + use<'a> {
-        let now = moment(Instant::now());
+        let now = monotonic_time(Instant::now());
         let candidate_at = move |index| {
             let endpoint = self.get(index);
             endpoint.state.candidate(now, method.balancer(), endpoint.is_relayed())
@@ -232,7 +235,7 @@ impl<'a> Endpoints<'a> {
             let mut candidate = candidate_at(index);
             if stays_in_subset && self.rank(index) == Rank::Eligible {
                 // An endpoint of another subset appears to the balancer as ejected for good.
-                candidate.gate = CircuitStatus::Open { left: Duration::MAX };
+                candidate.status = CircuitStatus::Open { left: Duration::MAX };
             }
             candidate
         }

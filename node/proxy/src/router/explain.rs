@@ -4,7 +4,7 @@ use super::{
     endpoints::{EndpointIndex, Endpoints, Side, Tier},
     steer::{Instances, Location, Ranking, Scope},
 };
-use crate::registry::{Cause, Endpoint, Method, Registry};
+use crate::registry::{Endpoint, Method, OverruleCause, Registry};
 use p2p_balancer::Condition;
 use p2p_policy::Route;
 use p2p_proto::v1::{ExplainedEndpoint, ServiceState};
@@ -66,7 +66,7 @@ fn add_overruled(registry: &Registry, path: &MethodPath, rows: &mut Vec<Explaine
         let has_rows = rows.iter().any(|row| row.node_id == node);
         if !has_rows {
             rows.push(unchosen(node, "", cause.to_string()));
-        } else if matches!(cause, Cause::Audited(_)) {
+        } else if matches!(cause, OverruleCause::Audited(_)) {
             for row in rows.iter_mut().filter(|row| row.node_id == node) {
                 row.reason = format!("{}; {cause}", row.reason);
             }

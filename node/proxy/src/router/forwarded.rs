@@ -7,7 +7,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use p2p_transport::{
     error::{Fault, Reason, trailers_of},
-    replay::is_reset_here,
+    replay::is_local_reset,
 };
 use p2p_types::error_chain;
 use std::{
@@ -80,7 +80,7 @@ pub(crate) fn request_cut_off() -> tonic::Status {
 
 /// The trailers that end a response which has broken off with `error`.
 fn trailers_after_break(provider: &Endpoint, error: &(dyn Error + 'static)) -> HeaderMap {
-    if is_reset_here(error) {
+    if is_local_reset(error) {
         return trailers_of(request_cut_off());
     }
     let cause = error_chain(error);

@@ -39,7 +39,7 @@ impl GenericCalls {
         metrics.register_collector(BroadcastCollector(broadcasts.clone()));
         let results: Family<ResultLabels, Counter> =
             metrics.create("broadcast_results", "Results of broadcasts, one per node");
-        let reasons = Reason::ALL.map(|reason| FaultLabels { reason: reason.row().word });
+        let reasons = Reason::ALL.map(|reason| FaultLabels { reason: reason.row().label });
         Self {
             broadcasts,
             faults: metrics.counters(
@@ -58,7 +58,7 @@ impl GenericCalls {
 
     /// Counts why a generic call did not reach its method.
     pub(super) fn count_fault(&self, fault: &Fault) {
-        self.faults.get_or_create(&FaultLabels { reason: fault.reason.row().word }).inc();
+        self.faults.get_or_create(&FaultLabels { reason: fault.reason.row().label }).inc();
     }
 
     pub(super) fn count_conflict(&self) {

@@ -141,5 +141,5 @@ impl Call<'_> {
 
 /// Removes [`HEDGES`] from `headers`, and returns its number.
 fn take_lent_hedges(headers: &mut HeaderMap) -> Option<u32> {
-    headers.take_out(HEDGES)?.to_str().ok()?.parse().ok()
+    headers.remove_value(HEDGES)?.to_str().ok()?.parse().ok()
 }

@@ -78,7 +78,7 @@ pub fn envelope(flags: u8, message: &[u8]) -> Bytes {
 }
 
 /// An envelope whose message is compressed if the receiver `takes_gzip`, and compression makes it smaller.
-pub fn packed(message: &[u8], takes_gzip: bool) -> Bytes {
+pub fn compressed_envelope(message: &[u8], takes_gzip: bool) -> Bytes {
     let mut packed = Vec::new();
     let is_smaller = takes_gzip
         && message.len() >= COMPRESSED_MIN
@@ -139,7 +139,7 @@ impl<B: http_body::Body<Data = Bytes, Error = tonic::Status> + Unpin> Messages<B
     }
 
     /// The whole body as one message without an envelope, decompressed.
-    pub async fn bare(mut self) -> Result<Bytes, Fault> {
+    pub async fn read_unenveloped(mut self) -> Result<Bytes, Fault> {
         while self.fill().await? {
             if self.buffer.len() > self.limit {
                 return Err(too_large(self.limit));
@@ -189,7 +189,7 @@ mod tests {
     proptest! {
         #[test]
         fn messages_arrive_whole_or_as_an_error(sent in vec(vec(0..2u8, 0..LIMIT), 1..4), gzip: bool, chunk in 1..5000usize) {
-            let bytes: Vec<u8> = sent.iter().flat_map(|message| packed(message, gzip)).collect();
+            let bytes: Vec<u8> = sent.iter().flat_map(|message| compressed_envelope(message, gzip)).collect();
             prop_assert_eq!(read(&bytes, chunk).unwrap(), sent);
             prop_assert_eq!(read(&bytes[..bytes.len() - 1], chunk), Err(Reason::InvalidArgument));
         }
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn the_limit_holds_before_and_after_decompression() {
         for gzip in [false, true] {
-            assert_eq!(read(&packed(&[0; LIMIT + 1], gzip), 100), Err(Reason::TooLarge));
+            assert_eq!(read(&compressed_envelope(&[0; LIMIT + 1], gzip), 100), Err(Reason::TooLarge));
         }
     }
 }

@@ -15,7 +15,7 @@ use tonic::{Code, body::Body};
 /// The delay after which a provider accepts a retry, in milliseconds. Any other value forbids retries (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 /// Beside `p2p-lost`: the server itself has closed or reset the call, rather than a node or the network.
-pub(crate) const CUT: HeaderName = HeaderName::from_static("p2p-cut");
+pub(crate) const CUT_BY_SERVER: HeaderName = HeaderName::from_static("p2p-cut");
 /// The longest pushback that is waited for here; a longer pushback is left to the caller.
 const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 
@@ -57,7 +57,7 @@ impl AttemptError {
     }
 
     pub(super) fn is_cut_by_server(&self) -> bool {
-        self.result.as_ref().is_ok_and(|response| response.headers().has(CUT))
+        self.result.as_ref().is_ok_and(|response| response.headers().has(CUT_BY_SERVER))
     }
 
     /// Whether the caller should get this error rather than an `earlier` error. The later error wins, with three exceptions.

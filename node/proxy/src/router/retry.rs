@@ -30,14 +30,14 @@ use super::{
     running::{AttemptEvent, EndpointResponse, FailedAttempt, HEDGE_INTERVAL, Movable, RunningAttempts},
     timed_out,
 };
-use crate::{registry::Method, upstream::UpstreamCall};
+use crate::{registry::Method, upstream::CallSlot};
 use http::{HeaderMap, Request, Response};
 use p2p_auth::Caller;
 use p2p_balancer::{Attempts, CallKind, RetryReason};
 use p2p_transport::{
     connection::OutboundRequest,
     error::Fault,
-    outgoing::{Ahead, Outgoing},
+    outgoing::{Outgoing, Prefetch},
 };
 use p2p_types::{NodeId, method::StreamingKind};
 use std::{
@@ -95,7 +95,7 @@ impl Call<'_> {
         let mut request = Resendable::new(outgoing);
         if self.is_entry() {
             // Each call adds a fraction of a retry to the budget.
-            self.router.retry_budget().called(self.router.monotonic_time(now));
+            self.router.retry_budget().record_call(self.router.monotonic_time(now));
         }
 
         // 3. Choose the first endpoint. `attempts` has the limits on attempts and the endpoints that were tried, `running` the
@@ -212,11 +212,11 @@ impl Call<'_> {
     }
 
     /// How much of the request to read before the first attempt. A client that streams may wait for a response first.
-    fn read_ahead(&self) -> Ahead {
+    fn read_ahead(&self) -> Prefetch {
         match self.method.info.streaming {
-            StreamingKind::Unary | StreamingKind::Server => Ahead::ToItsEnd,
-            StreamingKind::Unspecified => Ahead::WhatHasArrived,
-            StreamingKind::Client | StreamingKind::Bidi => Ahead::Not,
+            StreamingKind::Unary | StreamingKind::Server => Prefetch::Whole,
+            StreamingKind::Unspecified => Prefetch::Available,
+            StreamingKind::Client | StreamingKind::Bidi => Prefetch::Nothing,
         }
     }
 
@@ -249,7 +249,7 @@ impl Call<'_> {
     fn choose_first(
         &self,
         attempts: &mut Attempts,
-        reserved_slot: &mut Option<UpstreamCall>,
+        reserved_slot: &mut Option<CallSlot>,
         now: Instant,
     ) -> Option<EndpointIndex> {
         if let Some(first) = self.reserved_endpoint(reserved_slot.as_ref()) {
@@ -364,7 +364,7 @@ impl Call<'_> {
 /// 4. The queue runs the call again, with a [`QueueContext`] that names the provider, and the provider redeems the reservation.
 impl Call<'_> {
     /// Takes the slot that this node has reserved for the call, if its `headers` name a reservation.
-    fn redeem_reservation(&self, headers: &HeaderMap) -> Option<UpstreamCall> {
+    fn redeem_reservation(&self, headers: &HeaderMap) -> Option<CallSlot> {
         if !self.has_queue {
             return None;
         }
@@ -377,7 +377,7 @@ impl Call<'_> {
     }
 
     /// The endpoint that has reserved a slot for the call: the local instance of `slot`, or else the node that the queue names.
-    fn reserved_endpoint(&self, slot: Option<&UpstreamCall>) -> Option<EndpointIndex> {
+    fn reserved_endpoint(&self, slot: Option<&CallSlot>) -> Option<EndpointIndex> {
         let endpoints = self.endpoints;
         if let Some(slot) = slot {
             let has_slot =

@@ -5,7 +5,7 @@ use super::{
     endpoints::Endpoints,
     messages::{Encoding, PREFIX, envelope},
     retry::{Call, UNBALANCED_KEY},
-    within,
+    with_deadline,
 };
 use crate::{
     insight::StatsGuard,
@@ -54,13 +54,13 @@ pub enum Target<'a> {
 /// What calls take over from the request for which they are made: its id, which the service then sees as the caller does, and
 /// its trace.
 #[derive(Clone, Debug)]
-pub struct Inherited {
+pub struct InheritedContext {
     call_id: Option<HeaderValue>,
     trace: TraceHeaders,
     metadata: HeaderMap,
 }
 
-impl Inherited {
+impl InheritedContext {
     /// Copies it from the `headers` of the original request.
     pub fn of(headers: &HeaderMap) -> Self {
         Self {
@@ -98,9 +98,9 @@ pub struct UnaryCall<'a> {
     /// The largest response accepted.
     pub limit: ResponseLimit,
     /// The id and the trace of the original request.
-    pub inherited: &'a Inherited,
+    pub inherited: &'a InheritedContext,
     /// Where the service records whom the call concerned, if the call is audited.
-    pub note: Option<&'a AuditNote>,
+    pub audit_note: Option<&'a AuditNote>,
 }
 
 /// A method whose messages travel as JSON.
@@ -187,8 +187,8 @@ impl UnaryCall<'_> {
         );
         let mut request = Box::default();
         if let Some(stats_guard) = &stats_guard {
-            stats_guard.by(self.caller);
-            stats_guard.follow(&mut request, self.deadline);
+            stats_guard.record_caller(self.caller);
+            stats_guard.attach_to(&mut request, self.deadline);
         }
         TrackedRequest { request, stats_guard }
     }
@@ -201,7 +201,7 @@ impl UnaryCall<'_> {
         }
         let mut tracked = self.begin(router);
         let wait = Box::pin(router.await_provider(self.method, self.caller, &mut tracked.request));
-        let wait_result = within(self.deadline, wait).await.flatten();
+        let wait_result = with_deadline(self.deadline, wait).await.flatten();
         let current_method = record_fault(tracked.stats_guard.as_ref(), wait_result)?;
         Ok(Admission { current_method, tracked: Some(tracked) })
     }
@@ -216,7 +216,7 @@ impl UnaryCall<'_> {
             Some(fault) = OptionFuture::from(idle) => fault,
             Some(fault) = OptionFuture::from(router.auth.cancellation(caller)) => fault,
             // A gRPC call outlasts a reload of `access`.
-            fault = router.auth.denied_later(caller, &method.info.path, Recheck::OnNewPolicy) => fault,
+            fault = router.auth.wait_for_denial(caller, &method.info.path, Recheck::OnNewPolicy) => fault,
         }
     }
 
@@ -234,8 +234,10 @@ impl UnaryCall<'_> {
             Target::Provider(provider) => self.method.described_by(&provider.node),
         };
         let stats_guard = tracked.as_ref().and_then(|tracked| tracked.stats_guard.as_ref());
-        let codec =
-            record_fault(stats_guard, within(self.deadline, router.json_method(method)).await.flatten())?;
+        let codec = record_fault(
+            stats_guard,
+            with_deadline(self.deadline, router.json_method(method)).await.flatten(),
+        )?;
         let message = record_fault(stats_guard, codec.encode(json))?;
         let response = UnaryCall { method, ..self }.send(router, &message, tracked).await?;
         let result = match response.result {
@@ -272,9 +274,9 @@ impl UnaryCall<'_> {
         mut request: Box<Request<Body>>,
         stats_guard: Option<&StatsGuard>,
     ) -> Result<UnaryResponse, Fault> {
-        let UnaryCall { method, caller, target, deadline, limit, inherited, note } = self;
+        let UnaryCall { method, caller, target, deadline, limit, inherited, audit_note } = self;
         *request.body_mut() = Body::new(Full::new(framed(message)?));
-        if let Some(audit_note) = note {
+        if let Some(audit_note) = audit_note {
             request.extensions_mut().insert(audit_note.clone());
         }
         *request.method_mut() = http::Method::POST;
@@ -300,7 +302,7 @@ impl UnaryCall<'_> {
                     queue_context: None,
                     affinity_key: Some(UNBALANCED_KEY),
                 };
-                within(deadline, Box::pin(call.run(request))).await??
+                with_deadline(deadline, Box::pin(call.run(request))).await??
             }
             Target::Any => router.route(method, caller, deadline, request).await?,
             Target::Provider(here) => {
@@ -310,7 +312,7 @@ impl UnaryCall<'_> {
                 router.route(method, caller, deadline, with_target_node(node, request)?).await?
             }
         };
-        let result = within(deadline, read_response(response, limit, stats_guard)).await??;
+        let result = with_deadline(deadline, read_response(response, limit, stats_guard)).await??;
         Ok(UnaryResponse { node, result })
     }
 }
@@ -342,8 +344,8 @@ async fn read_response(
     })?;
     let trailers = body.trailers().cloned().unwrap_or_default();
     if let Some(stats_guard) = stats_guard {
-        stats_guard.note(&head);
-        stats_guard.note(&trailers);
+        stats_guard.record_status(&head);
+        stats_guard.record_status(&trailers);
     }
     let status = status::read(&trailers).or_else(|| status::read(&head));
     match status {

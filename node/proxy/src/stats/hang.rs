@@ -12,13 +12,13 @@ const VERDICT_LASTS: Duration = Duration::from_secs(60);
 
 /// What has become of an instance's requests since it last began a response.
 #[derive(Clone, Copy, Debug)]
-pub struct Unanswered {
+pub struct HangState {
     since: MonotonicTime,
     abandoned: u32,
     last_abandoned: MonotonicTime,
 }
 
-impl Unanswered {
+impl HangState {
     /// The record of an instance that is new, or has begun a response, `now`.
     pub fn since(now: MonotonicTime) -> Self {
         Self { since: now, abandoned: 0, last_abandoned: now }
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn ten_abandoned_requests_after_15_silent_seconds_are_a_hang_for_a_minute() {
         let at = |seconds| MonotonicTime::at(Duration::from_secs(seconds));
-        let mut record = Unanswered::since(at(100));
+        let mut record = HangState::since(at(100));
         (0..9).for_each(|_| record.abandon(at(101)));
         assert!(!record.hangs(at(120)));
         record.abandon(at(102));

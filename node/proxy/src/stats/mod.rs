@@ -264,7 +264,7 @@ fn slot_at(now: MonotonicTime) -> u64 {
 }
 
 impl Window {
-    /// `moment` as the rows of [`Self::at`] keep it. [`Self::rows`] makes it relative, since nodes share no clock.
+    /// `monotonic_time` as the rows of [`Self::at`] keep it. [`Self::rows`] makes it relative, since nodes share no clock.
     pub fn stamp(moment: MonotonicTime) -> i64 {
         i64::try_from(moment.since(MonotonicTime::at(Duration::ZERO)).as_millis()).unwrap_or(i64::MAX)
     }

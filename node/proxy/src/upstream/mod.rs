@@ -32,14 +32,14 @@ mod problem;
 mod schema;
 mod state;
 
+pub(crate) use call::{CallSlot, QueueTicket, TicketPriority, Upstream, hang_up};
 pub use call::{ConnectionGuard, StreamEnd, TcpInstance};
-pub(crate) use call::{QueueTicket, Seniority, Upstream, UpstreamCall, hang_up};
-pub use change::commands::{Registered, Selector, Terms};
+pub use change::commands::{Registered, RegistrationTerms, Selector};
 pub(crate) use connection::http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION};
 pub use connection::{client_certificate::read_client_certificate, source::NodeNetwork};
 pub(crate) use definition::UpstreamId;
 pub use definition::{Definition, LoadError, Settings};
-pub use lease::{Covered, Deploy, LeaseState, Leases, Rivals};
+pub use lease::{Competitors, Deploy, LeaseCoverage, LeaseState, Leases};
 pub(crate) use problem::Problem;
 pub use state::ServiceFile;
 
@@ -122,7 +122,7 @@ impl Upstreams {
     /// # Errors
     ///
     /// If the upstream is not allowed or unusable, or cannot be saved. Nothing has changed in that case.
-    pub async fn add(&self, definition: Definition, terms: Terms) -> Result<Registered, Fault> {
+    pub async fn add(&self, definition: Definition, terms: RegistrationTerms) -> Result<Registered, Fault> {
         self.commands.add(definition, terms).await
     }
 

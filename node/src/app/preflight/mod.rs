@@ -39,7 +39,7 @@ const STATE_MARGIN: u64 = 64 * 1024;
 /// How the process that checks a configuration relates to the node that will use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Context {
+pub enum CheckContext {
     /// The process has the node's host and user.
     Node,
     /// The node is this host's systemd unit.
@@ -63,10 +63,10 @@ pub struct PreflightResult {
 }
 
 /// Checks `config`, or only what differs from `previous`. Relative paths start at the working directory. Blocks.
-pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> PreflightResult {
+pub fn check(config: &Config, previous: Option<&Config>, context: CheckContext) -> PreflightResult {
     let existing = previous.unwrap_or(config);
     let has_files_here = existing.ssl_key_file.exists() && existing.state_directory.exists();
-    let is_on_nodes_host = context != Context::Unknown || has_files_here;
+    let is_on_nodes_host = context != CheckContext::Unknown || has_files_here;
     let prepared = Preflight::new(config, previous, context).run(&[]);
     let mut result = PreflightResult {
         warnings: prepared.warnings,
@@ -79,7 +79,7 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Pr
             IssueCause::Content => true,
             IssueCause::Host => is_on_nodes_host,
             // Any other user than the node's may lack rights that the node has.
-            IssueCause::User => context == Context::Node,
+            IssueCause::User => context == CheckContext::Node,
             // An edit may name certificates that are issued afterwards.
             IssueCause::Identity => previous.is_none(),
         };
@@ -102,7 +102,7 @@ pub fn check(config: &Config, previous: Option<&Config>, context: Context) -> Pr
 
 /// Prepares `config` for a node whose configuration is `current`. Services among `loaded` are not read again. Blocks.
 pub(super) fn prepare(config: &Config, current: &Config, loaded: &[LoadedService]) -> Prepared {
-    Preflight::new(config, Some(current), Context::Node).run(loaded)
+    Preflight::new(config, Some(current), CheckContext::Node).run(loaded)
 }
 
 /// An entry of `services`, with the contents of its files.
@@ -252,14 +252,14 @@ struct Preflight<'a> {
     config: &'a Config,
     /// The configuration to compare with. A port or file that it names, too, is not probed: the node has it open already.
     previous: Option<&'a Config>,
-    context: Context,
+    context: CheckContext,
     issues: Vec<Issue>,
     warnings: Vec<String>,
     unbound_listeners: Vec<String>,
 }
 
 impl<'a> Preflight<'a> {
-    fn new(config: &'a Config, previous: Option<&'a Config>, context: Context) -> Self {
+    fn new(config: &'a Config, previous: Option<&'a Config>, context: CheckContext) -> Self {
         Self {
             config,
             previous,
@@ -322,7 +322,7 @@ impl<'a> Preflight<'a> {
         advice_for: fn(&Path) -> Option<String>,
     ) {
         let may_be_cause = outcome == ProbeOutcome::Failed && hardening::under_systemd();
-        let is_untested = self.context == Context::Unit && self.changed(&[key]);
+        let is_untested = self.context == CheckContext::Unit && self.changed(&[key]);
         if !may_be_cause && !is_untested {
             return;
         }
@@ -365,7 +365,7 @@ impl<'a> Preflight<'a> {
                 self.warnings.push(error.to_string());
             }
             Err(IdentityError::File { source: FileError::Read { path, source }, .. })
-                if source.kind() == ErrorKind::PermissionDenied && self.context != Context::Node =>
+                if source.kind() == ErrorKind::PermissionDenied && self.context != CheckContext::Node =>
             {
                 self.warnings.push(format!(
                     "the certificates were not checked, because your user may not read {}; try again as root",
@@ -509,7 +509,7 @@ impl<'a> Preflight<'a> {
     /// Warns if the unit may not bind a port that this process could, unless its running `node` has the capability.
     fn hint_at_low_port(&mut self, key: &str, address: SocketAddr, node: Option<&Path>) {
         let Some(hint) = hardening::port_hint(address.port()) else { return };
-        if self.context == Context::Unit && !node.is_some_and(probe::may_bind_low_ports) {
+        if self.context == CheckContext::Unit && !node.is_some_and(probe::may_bind_low_ports) {
             self.warnings.push(format!("{key}: {address}: {hint}"));
         }
     }

@@ -1,12 +1,12 @@
 //! Findings from the statistics of calls.
 
 use super::{
-    Kind, first_few,
+    FindingKind, first_few,
     members::{START_SERVER, is_running, is_withdrawn},
     quoted,
 };
 use p2p_proto::v1::{Finding, NodeInfo, ServiceState, StatsRow};
-use p2p_proxy::stats::{Dimension, EJECTED, FAILING, OVERLOADED, SLOW, is_instance, verdict::Context};
+use p2p_proxy::stats::{Dimension, EJECTED, FAILING, OVERLOADED, SLOW, is_instance, verdict::FailureContext};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The fix of an instance that hangs.
@@ -35,7 +35,8 @@ pub(crate) fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> 
         for row in rows {
             if is_failing_service(row, rows) {
                 findings.push(
-                    drained_service(row, &instances).unwrap_or_else(|| finding(Kind::ServiceFailing, row)),
+                    drained_service(row, &instances)
+                        .unwrap_or_else(|| finding(FindingKind::ServiceFailing, row)),
                 );
             } else if is_present(row)
                 && !is_withdrawn(&row.state)
@@ -59,15 +60,15 @@ fn node_of(instance: &StatsRow) -> &str {
 /// Whether `row` is the total of a service whose own calls fail. The `problem` of a total is not enough: it may stem from an
 /// instance that callers no longer reach.
 fn is_failing_service(row: &StatsRow, rows: &[&StatsRow]) -> bool {
-    Dimension::Service.includes(row) && row.problem == FAILING && Context::of(rows).is_failing(row)
+    Dimension::Service.includes(row) && row.problem == FAILING && FailureContext::of(rows).is_failing(row)
 }
 
-fn kind_of_instance(row: &StatsRow) -> Option<Kind> {
+fn kind_of_instance(row: &StatsRow) -> Option<FindingKind> {
     match row.problem.as_str() {
-        FAILING => Some(Kind::InstanceFailing),
-        OVERLOADED => Some(Kind::InstanceOverloaded),
-        EJECTED => Some(Kind::InstanceEjected),
-        SLOW => Some(Kind::InstanceSlow),
+        FAILING => Some(FindingKind::InstanceFailing),
+        OVERLOADED => Some(FindingKind::InstanceOverloaded),
+        EJECTED => Some(FindingKind::InstanceEjected),
+        SLOW => Some(FindingKind::InstanceSlow),
         _ => None,
     }
 }
@@ -84,7 +85,12 @@ fn hung_service(instances: &[&StatsRow]) -> Option<Finding> {
         return None;
     }
     let fix = RESTART_SERVER.to_owned();
-    Some(Kind::ServiceHung.of_service(&hanging.service, "it hangs".to_owned(), "its callers time out", fix))
+    Some(FindingKind::ServiceHung.of_service(
+        &hanging.service,
+        "it hangs".to_owned(),
+        "its callers time out",
+        fix,
+    ))
 }
 
 /// The finding about a failing `service`, if an operator has left none of its `instances` serving.
@@ -94,7 +100,7 @@ fn drained_service(service: &StatsRow, instances: &[&StatsRow]) -> Option<Findin
     if states.is_empty() || instances.iter().any(|row| is_serving(row)) {
         return None;
     }
-    Some(Kind::ServiceFailing.of_service(
+    Some(FindingKind::ServiceFailing.of_service(
         &service.service,
         format!("it is failing because no instance is in service: {}", first_few(states)),
         "it is still called, and those calls fail",
@@ -106,18 +112,19 @@ fn drained_service(service: &StatsRow, instances: &[&StatsRow]) -> Option<Findin
 }
 
 /// The finding for the problem of `row`.
-fn finding(kind: Kind, row: &StatsRow) -> Finding {
+fn finding(kind: FindingKind, row: &StatsRow) -> Finding {
     let StatsRow { by, name, problem, why, .. } = row;
     let service = quoted(&row.service);
-    let subject = if kind == Kind::ServiceFailing { "it".to_owned() } else { format!("the {by} {name}") };
-    let dimension = if kind == Kind::ServiceFailing { "method" } else { by };
+    let subject =
+        if kind == FindingKind::ServiceFailing { "it".to_owned() } else { format!("the {by} {name}") };
+    let dimension = if kind == FindingKind::ServiceFailing { "method" } else { by };
     let filter = if problem == SLOW { "--slower-than 400ms" } else { "--errors" };
     let impact = match problem.as_str() {
         SLOW => "these calls take far longer than the same ones beside them",
         EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",
         _ => "callers get errors, or will once no other instance is left",
     };
-    let fix = if kind == Kind::InstanceFailing && row.hangs {
+    let fix = if kind == FindingKind::InstanceFailing && row.hangs {
         RESTART_SERVER.to_owned()
     } else if row.state == ServiceState::NotServing.as_str() {
         START_SERVER.to_owned()

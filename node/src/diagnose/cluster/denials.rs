@@ -1,6 +1,6 @@
 //! Callers whom the access rules deny, and listeners that refuse their clients.
 
-use super::{Kind, calls::by_service, quoted};
+use super::{FindingKind, calls::by_service, quoted};
 use p2p_policy::Policy;
 use p2p_proto::v1::{Finding, StatsRow};
 use p2p_proxy::stats::{CALLS_MIN, Dimension, NOWHERE, is_instance, verdict::count};
@@ -41,7 +41,7 @@ fn denied_calls(rows: &[&StatsRow]) -> u64 {
 }
 
 fn all_denied(service: &str, denied: u64) -> Finding {
-    Kind::AllDenied.of_service(
+    FindingKind::AllDenied.of_service(
         service,
         format!("it has only denied callers: {denied} calls were denied in the last minute"),
         "the access rules in force may lock out a program that needs it",
@@ -65,7 +65,7 @@ fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
     if is_admitted || !policy.workloads.contains_key(workload) {
         return None;
     }
-    Some(Kind::WorkloadDenied.of_service(
+    Some(FindingKind::WorkloadDenied.of_service(
         &row.service,
         format!("it denies workload:{workload}: {} calls in the last minute, and none was admitted", row.denied),
         "the access rules in force may lock out a program that needs it",
@@ -84,7 +84,7 @@ pub fn of_refusing_listener(
     last_reason: &str,
 ) -> Finding {
     let target = service.map(|service| format!(" for {service}")).unwrap_or_default();
-    let finding = Kind::ListenerRefuses.finding(
+    let finding = FindingKind::ListenerRefuses.finding(
         node,
         format!("its listener {listen}{target} refuses every request: {last_reason}"),
         "none of its clients was served in the last minute",
@@ -96,11 +96,16 @@ pub fn of_refusing_listener(
 
 /// Removes each finding about a refusing listener if another finding says why its service's clients are refused.
 pub(super) fn remove_explained(findings: &mut Vec<Finding>) {
-    let causes = [Kind::NoProvider, Kind::AllDenied, Kind::ListenerDropsData, Kind::ListenerWithoutService];
+    let causes = [
+        FindingKind::NoProvider,
+        FindingKind::AllDenied,
+        FindingKind::ListenerDropsData,
+        FindingKind::ListenerWithoutService,
+    ];
     let is_cause = |finding: &&Finding| causes.iter().any(|kind| kind.name() == finding.check);
     let explained: BTreeSet<String> =
         findings.iter().filter(is_cause).map(|finding| finding.service.clone()).collect();
     findings.retain(|finding| {
-        finding.check != Kind::ListenerRefuses.name() || !explained.contains(&finding.service)
+        finding.check != FindingKind::ListenerRefuses.name() || !explained.contains(&finding.service)
     });
 }

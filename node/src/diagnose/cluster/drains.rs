@@ -1,6 +1,6 @@
 //! Instances that somebody has forgotten to enable.
 
-use super::{Kind, quoted};
+use super::{FindingKind, quoted};
 use p2p_proto::v1::{Finding, ServiceState, StatsRow};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -29,7 +29,7 @@ fn finding(row: &StatsRow, seconds: u64) -> Finding {
     let (node, instance) = row.name.split_once('/').unwrap_or((&row.name, "default"));
     let selector =
         format!("{} --node {} --instance {}", quoted(&row.service), quoted(node), quoted(instance));
-    Kind::InstanceDrained.of_service(
+    FindingKind::InstanceDrained.of_service(
         &row.service,
         format!("the instance {} has been drained for {}", row.name, rough_duration(seconds)),
         "the other instances take all calls, and it would not stand in for them",

@@ -1,6 +1,6 @@
 //! Members that are down or absent, and services and listeners without a provider.
 
-use super::{Kind, first_few, quoted};
+use super::{FindingKind, first_few, quoted};
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
 use p2p_types::{ServiceName, suggest::nearest};
 use std::{
@@ -25,11 +25,13 @@ pub(super) fn is_withdrawn(state: &str) -> bool {
 /// The finding about a member, if its `state` is suspect or down.
 pub(crate) fn of_member(node: &str, state: MemberState) -> Option<Finding> {
     let (kind, description, remedy) = match state {
-        MemberState::Suspect => {
-            (Kind::NodeSuspect, "it is suspect: it does not answer probes", "check its host and its network")
-        }
+        MemberState::Suspect => (
+            FindingKind::NodeSuspect,
+            "it is suspect: it does not answer probes",
+            "check its host and its network",
+        ),
         MemberState::Down => {
-            (Kind::NodeDown, "it is down", "start its host and the node there, or repair its network")
+            (FindingKind::NodeDown, "it is down", "start its host and the node there, or repair its network")
         }
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => return None,
     };
@@ -63,12 +65,12 @@ pub fn cut_off(node: &str, others: usize, silent: &[(&str, &str)]) -> Option<Fin
     let impact = "it can call only its own services, and cannot tell which members are really down";
     let fix = "run `p2pctl doctor` on another host; if the other nodes are down, start them; if they see each other, repair the \
                network or the firewall of this one";
-    Some(Kind::CutOff.finding(node, description, impact, fix.to_owned()))
+    Some(FindingKind::CutOff.finding(node, description, impact, fix.to_owned()))
 }
 
 /// The finding about a `node` that is alive, while the dials of `coordinator` keep failing with `error`.
 pub fn of_closed_port(node: &str, coordinator: &str, error: &str) -> Finding {
-    Kind::NodeUnreachable.finding(
+    FindingKind::NodeUnreachable.finding(
         node,
         format!("it is alive, but {coordinator} cannot connect to it: {error}"),
         "calls of its services may fail, and its own calls and problems may be in no report",
@@ -79,7 +81,7 @@ pub fn of_closed_port(node: &str, coordinator: &str, error: &str) -> Finding {
 }
 
 fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
-    Kind::NodeAbsent.finding(
+    FindingKind::NodeAbsent.finding(
         node_id,
         "it has stopped, and has not returned".to_owned(),
         "its services get no calls, and a rotation of the CA waits for it",
@@ -160,7 +162,8 @@ pub(super) fn without_provider(
         services.into_iter().partition(|(_, hosts)| any_host_is(hosts, Provision::Serving));
     let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
     let served_patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
-    let failing = of_calls.iter().filter(|call| Kind::named(&call.check) == Some(Kind::InstanceFailing));
+    let failing =
+        of_calls.iter().filter(|call| FindingKind::named(&call.check) == Some(FindingKind::InstanceFailing));
     let with_failing_instance: BTreeSet<&str> = failing.map(|finding| finding.service.as_str()).collect();
 
     let mut findings = Vec::new();
@@ -170,8 +173,12 @@ pub(super) fn without_provider(
             continue;
         }
         let fix = fix_for_no_provider(service, &hosts);
-        let mut finding =
-            Kind::NoProvider.of_service(service, "it has no provider".to_owned(), "its calls fail", fix);
+        let mut finding = FindingKind::NoProvider.of_service(
+            service,
+            "it has no provider".to_owned(),
+            "its calls fail",
+            fix,
+        );
         let reasons = format!(": {}", first_few(reasons));
         finding.summary += &reasons;
         let is_explained = with_failing_instance.contains(service)
@@ -220,7 +227,7 @@ pub fn of_listener<'a>(
         return None;
     }
     let hint = nearest(service, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-    let finding = Kind::ListenerWithoutService.finding(
+    let finding = FindingKind::ListenerWithoutService.finding(
         node,
         format!("its listener {listen} names {service}, which does not exist{hint}"),
         "none of its clients is served",
@@ -231,7 +238,7 @@ pub fn of_listener<'a>(
 
 /// The finding that `node` has not opened the policy's listener at `listen` for `target`, because of `problem`.
 pub fn of_unopened_listener(node: &str, listen: SocketAddr, target: &str, problem: &str) -> Finding {
-    Kind::NodeImpaired.finding(
+    FindingKind::NodeImpaired.finding(
         node,
         format!("it has not opened the policy's listener {listen} for {target}: {problem}"),
         "clients on its host are refused there, or reach something else",
@@ -242,7 +249,7 @@ pub fn of_unopened_listener(node: &str, listen: SocketAddr, target: &str, proble
 
 /// The finding about a `node` that has refused `count` connections at its limit.
 pub fn of_refused_connections(node: &str, count: u64) -> Finding {
-    Kind::NodeImpaired.finding(
+    FindingKind::NodeImpaired.finding(
         node,
         format!("it has refused connections at its limit, connections_max ({count} so far)"),
         "their clients get a reset",
@@ -254,7 +261,7 @@ pub fn of_refused_connections(node: &str, count: u64) -> Finding {
 
 /// The finding that the names of the listeners of `node` are not in its `/etc/hosts`, for `reason`.
 pub fn of_unresolved_names(node: &str, reason: &str) -> Finding {
-    Kind::NodeImpaired.finding(
+    FindingKind::NodeImpaired.finding(
         node,
         format!("it cannot keep the names of its listeners in /etc/hosts: {reason}"),
         "clients on its host cannot connect by name",
@@ -281,7 +288,7 @@ pub fn of_dropped_data(
                  host, or look for SYN floods in the kernel's log"
             .to_owned(),
     };
-    let finding = Kind::ListenerDropsData.finding(
+    let finding = FindingKind::ListenerDropsData.finding(
         node,
         format!("its listener {listen} for {service} has dropped the data of clients that wrote and closed at once ({count} so far)"),
         "a closed socket has no Unix user that the policy could admit, and its client sees no error",

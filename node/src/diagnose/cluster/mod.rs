@@ -40,7 +40,7 @@ const CRITICAL: &str = "critical";
 
 /// The kind of a finding, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FindingKind {
     /// The reporting node reaches no other member.
     CutOff,
     /// No instance of a service serves.
@@ -85,7 +85,7 @@ pub enum Kind {
     InstanceDrained,
 }
 
-impl Kind {
+impl FindingKind {
     /// All kinds.
     pub const ALL: &[Self] = &[
         Self::CutOff,
@@ -184,8 +184,14 @@ impl Kind {
 /// "critical" if a finding of this `check` means that callers are hurt, otherwise "warning".
 pub fn severity(check: &str) -> &'static str {
     let hurts_callers = matches!(
-        Kind::named(check),
-        Some(Kind::CutOff | Kind::NoProvider | Kind::AllDenied | Kind::ServiceFailing | Kind::ServiceHung)
+        FindingKind::named(check),
+        Some(
+            FindingKind::CutOff
+                | FindingKind::NoProvider
+                | FindingKind::AllDenied
+                | FindingKind::ServiceFailing
+                | FindingKind::ServiceHung
+        )
     );
     if hurts_callers { CRITICAL } else { "warning" }
 }
@@ -198,7 +204,7 @@ pub fn reported_by(node: &str, findings: &[Finding]) -> Vec<Finding> {
 
 /// `finding` with bounded texts and the severity of its kind; `None` unless `node` may report it.
 fn sanitized(node: &str, finding: &Finding) -> Option<Finding> {
-    let kind = Kind::named(&finding.check)?;
+    let kind = FindingKind::named(&finding.check)?;
     if finding.subject != node || !kind.is_self_reported() {
         return None;
     }
@@ -214,7 +220,7 @@ fn sanitized(node: &str, finding: &Finding) -> Option<Finding> {
 /// first few.
 fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
     // By service, and the most urgent first, so that a cause directly precedes the findings that it absorbs.
-    findings.sort_by_cached_key(|finding| (finding.service.clone(), Kind::named(&finding.check)));
+    findings.sort_by_cached_key(|finding| (finding.service.clone(), FindingKind::named(&finding.check)));
     let mut merged: Vec<Finding> = Vec::new();
     for finding in findings {
         match merged.last_mut() {
@@ -227,8 +233,10 @@ fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
 
 /// A critical finding absorbs the less urgent findings of its service, except findings about slowness and hangs.
 fn absorbs(cause: &Finding, other: &Finding) -> bool {
-    let is_separate_problem =
-        matches!(Kind::named(&other.check), Some(Kind::InstanceSlow | Kind::ServiceHung));
+    let is_separate_problem = matches!(
+        FindingKind::named(&other.check),
+        Some(FindingKind::InstanceSlow | FindingKind::ServiceHung)
+    );
     cause.service == other.service && cause.severity == CRITICAL && !is_separate_problem
 }
 
@@ -243,7 +251,7 @@ fn mention(cause: &mut Finding, absorbed: &Finding) {
         None => absorbed.what.clone(),
     };
     cause.what = format!("{}; {addition}", cause.what);
-    if Kind::named(&cause.check) == Some(Kind::ServiceFailing) {
+    if FindingKind::named(&cause.check) == Some(FindingKind::ServiceFailing) {
         cause.summary = format!("{}; {addition}", cause.summary);
     }
 }
@@ -304,7 +312,7 @@ fn completed(
     findings.extend(of_members(members, unix_seconds));
     findings.extend(reported);
     denials::remove_explained(&mut findings);
-    findings.sort_by_cached_key(|finding| (Kind::named(&finding.check), finding.subject.clone()));
+    findings.sort_by_cached_key(|finding| (FindingKind::named(&finding.check), finding.subject.clone()));
     findings.truncate(FINDINGS_MAX);
     findings
 }

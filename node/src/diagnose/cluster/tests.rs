@@ -154,13 +154,16 @@ fn a_stopped_member_is_absent_once_its_time_is_over() {
 
 #[test]
 fn a_member_reports_only_a_few_warnings_about_itself() {
-    let claim = |kind: Kind, subject| Finding {
+    let claim = |kind: FindingKind, subject| Finding {
         service: "\"} 1".to_owned(),
         severity: "critical".to_owned(),
         ..kind.finding(subject, "€".repeat(999), "", String::new())
     };
-    assert_eq!(reported_by("w1", &[claim(Kind::Policy, "w2"), claim(Kind::NoProvider, "w1")]), []);
-    let accepted = reported_by("w1", &vec![claim(Kind::Policy, "w1"); 99]);
+    assert_eq!(
+        reported_by("w1", &[claim(FindingKind::Policy, "w2"), claim(FindingKind::NoProvider, "w1")]),
+        []
+    );
+    let accepted = reported_by("w1", &vec![claim(FindingKind::Policy, "w1"); 99]);
     assert_eq!((accepted.len(), accepted[0].what.len()), (REPORTED_MAX, TEXT_MAX));
     assert_eq!([&accepted[0].service, &accepted[0].severity], ["", "warning"]);
 }
@@ -282,7 +285,7 @@ fn a_missing_provider_leaves_a_failed_check_to_the_finding_about_its_instance() 
     let members = [host(MemberState::Alive, Some("not_serving"))];
     let unexplained = members::without_provider(&members, &[], 0).remove(0);
     assert_eq!(unexplained.what, "it has no provider: w1 fails the health check");
-    let failing = Kind::InstanceFailing.of_service(SERVICE, String::new(), "", String::new());
+    let failing = FindingKind::InstanceFailing.of_service(SERVICE, String::new(), "", String::new());
     let explained = members::without_provider(&members, &[failing], 0).remove(0);
     assert_eq!(explained.what, "it has no provider");
     assert_eq!(explained.summary, unexplained.summary);
@@ -328,7 +331,7 @@ fn a_defined_workload_is_a_finding_while_none_of_its_calls_is_admitted() {
 #[test]
 fn a_denied_workload_hides_no_refusing_listener_of_its_service() {
     let listener = of_refusing_listener("w2", ([127, 0, 0, 1], 1).into(), Some(SERVICE), "no");
-    let workload = Finding { check: Kind::WorkloadDenied.name().to_owned(), ..listener.clone() };
+    let workload = Finding { check: FindingKind::WorkloadDenied.name().to_owned(), ..listener.clone() };
     let mut findings = vec![listener, workload];
     denials::remove_explained(&mut findings);
     assert_eq!(findings.len(), 2);

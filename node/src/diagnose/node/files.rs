@@ -5,7 +5,7 @@ use p2p_config::Config;
 use p2p_identity::{
     authority::{issuer_cert_path, issuer_not_after, issuer_renewal_time},
     backup, rfc3339,
-    schedule::left,
+    schedule::time_left,
 };
 use p2p_persist::owner;
 use p2p_proto::v1::Finding;
@@ -239,8 +239,8 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
 fn late_own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
     // A short-lived CA is always in its last month. It is late once a tenth of the time for its renewal has passed.
-    let renewal_period = left(end, issuer_renewal_time(key)?);
-    if left(end, now) >= OWN_CA_LEFT_MIN.min(renewal_period * 9 / 10) {
+    let renewal_period = time_left(end, issuer_renewal_time(key)?);
+    if time_left(end, now) >= OWN_CA_LEFT_MIN.min(renewal_period * 9 / 10) {
         return None;
     }
     Some(finding(

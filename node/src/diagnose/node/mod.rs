@@ -28,8 +28,8 @@ pub use package::hidden_package;
 
 use crate::{local_node::LocalNode, server::listener::lacks_address};
 use p2p_cluster::enrol::{Enrolment, Rotation};
-use p2p_config::{Config, Listener, ReloadResult, Running};
-use p2p_identity::{rfc3339, schedule::left};
+use p2p_config::{Config, Listener, ReloadResult, RunningConfig};
+use p2p_identity::{rfc3339, schedule::time_left};
 use p2p_proto::v1::{ExamineResponse, Finding};
 use p2p_types::{NodeId, Role, release::OLDEST_MEMBER};
 use policy::PolicyChecks;
@@ -51,7 +51,7 @@ const FILES_USED_MAX: u64 = 80;
 #[derive(Debug)]
 pub(crate) struct Examiner {
     pub local: LocalNode,
-    pub running: Running,
+    pub running: RunningConfig,
     pub policy: PolicyChecks,
     pub rotation: Arc<Rotation>,
     pub enrolment: Arc<Enrolment>,
@@ -71,10 +71,14 @@ impl Examiner {
 }
 
 /// Checks this node's files, configuration and certificate, and its connections to the members.
-async fn examine_host(local: &LocalNode, running: &Running, connections: Connections) -> ExamineResponse {
+async fn examine_host(
+    local: &LocalNode,
+    running: &RunningConfig,
+    connections: Connections,
+) -> ExamineResponse {
     let LocalNode { id: node, gossip, revocations, .. } = local;
     let role = local.role;
-    let config = running.in_force();
+    let config = running.current();
     let file = running.file().map(ToOwned::to_owned);
     let on_disk = {
         let config = config.clone();
@@ -185,7 +189,7 @@ fn without_address(listener: &Listener) -> Finding {
 }
 
 /// The finding about settings in the file that the node has not applied, according to a dry run of a reload.
-fn config_drift(response: &ReloadResult, running: &Running) -> Option<Finding> {
+fn config_drift(response: &ReloadResult, running: &RunningConfig) -> Option<Finding> {
     let shell_argument = files::shell_argument(running.file()?);
     let file = running.file()?.display();
     let report = match response {
@@ -275,8 +279,8 @@ fn open_files(config: &Config, file: Option<&Path>, files: OpenFiles) -> Option<
 
 /// A certificate whose renewal is overdue: by a day or, if that is less, by half of the time that was left until it expires.
 fn late_renewal(due: UnixTime, ends: UnixTime, now: UnixTime) -> Option<Finding> {
-    let tolerance = RENEWAL_TIMEOUT.min(left(ends, due) / 2);
-    if left(now, due) <= tolerance {
+    let tolerance = RENEWAL_TIMEOUT.min(time_left(ends, due) / 2);
+    if time_left(now, due) <= tolerance {
         return None;
     }
     Some(finding(
@@ -363,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_was_not_renewed_when_it_should_is_told_of() {
+    fn an_overdue_renewal_is_reported() {
         let hour = |hour: u64| UnixTime::since_unix_epoch(Duration::from_secs(hour * 3600));
         let day = |day: u64| hour(24 * day);
         assert_eq!(late_renewal(day(20), day(30), day(19)), None);
@@ -379,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_twin_is_told_of_for_a_while() {
+    fn a_duplicate_id_is_reported_for_a_while() {
         let now = SystemTime::now();
         let ago = |seconds| duplicate_id(Some(now - Duration::from_secs(seconds)), now);
         assert!(duplicate_id(None, now).is_none() && ago(600).is_none());
@@ -389,7 +393,7 @@ mod tests {
     #[test]
     fn config_drift_names_the_command_that_applies_the_file() {
         let (source, _requests) = ReloadSource::new(Path::new("/etc/p2p/node.yaml"));
-        let running = Running::new(watch::channel(config("")).1, Some(source));
+        let running = RunningConfig::new(watch::channel(config("")).1, Some(source));
         let report = |applied: &[&'static str], needs_restart: &[&'static str], certificates| {
             let response = Ok(ReloadReport {
                 applied: applied.into(),

@@ -3,10 +3,10 @@
 use super::finding;
 use crate::local_node::LocalNode;
 use p2p_auth::Auth;
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_proto::v1::Finding;
 use p2p_proxy::{
-    registry::{Cause, Overruled, Registry},
+    registry::{OverruleCause, Overruled, Registry},
     upstream::Upstreams,
 };
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct PolicyChecks {
     pub auth: Arc<Auth>,
     pub registry: Arc<Registry>,
     pub upstreams: Arc<Upstreams>,
-    pub running: Running,
+    pub running: RunningConfig,
 }
 
 impl PolicyChecks {
@@ -32,12 +32,12 @@ impl PolicyChecks {
         let report = |Overruled { service, node, cause }| {
             let (impact, fix) = match cause {
                 // The policy says who may provide the service, which is the remedy below.
-                Cause::Outranked { permitted: true, .. } => return None,
-                Cause::Outranked { .. } => (
+                OverruleCause::Outranked { permitted: true, .. } => return None,
+                OverruleCause::Outranked { .. } => (
                     "any node can take a service's calls in this way, with the callers' metadata",
                     format!("say in `providers` of the policy which nodes may provide {service}"),
                 ),
-                Cause::Ignored(_) | Cause::Audited(_) => (
+                OverruleCause::Ignored(_) | OverruleCause::Audited(_) => (
                     "either the policy is out of date, or this node claims a service of others",
                     format!(
                         "list {node} there, or remove the service at {node} (`p2pctl services deregister`)"
@@ -93,12 +93,12 @@ impl PolicyChecks {
                 "on its host, correct the name, then `p2pctl config reload`".to_owned(),
             )
         };
-        self.running.in_force().warnings_of_callers(&policy).into_iter().map(report).collect()
+        self.running.current().caller_warnings(&policy).into_iter().map(report).collect()
     }
 
     /// What is wrong with the policy at this node. Only coordinators report what concerns the whole cluster.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let stored = self.local.gossip.policy().borrow().held.clone();
+        let stored = self.local.gossip.policy().borrow().versions.clone();
         let mut findings = self.overruled();
         findings.extend(self.namespace_clashes());
         findings.extend(self.conflicts());

@@ -2,12 +2,12 @@
 
 use super::policy::PolicyChecks;
 use crate::{
-    diagnose::cluster::{self as findings, Kind},
+    diagnose::cluster::{self as findings, FindingKind},
     local_node::LocalNode,
     rpc::cluster,
 };
 use p2p_auth::Auth;
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_gossip::engine::View;
 use p2p_proto::v1::Finding;
 use p2p_proxy::insight::Insight;
@@ -20,7 +20,7 @@ pub(crate) struct OwnReport {
     pub local: LocalNode,
     pub auth: Arc<Auth>,
     pub insight: Arc<Insight>,
-    pub running: Running,
+    pub running: RunningConfig,
     pub policy: PolicyChecks,
 }
 
@@ -31,7 +31,7 @@ impl OwnReport {
         let view = self.local.view();
         let impaired = |problem: cluster::OwnProblem| {
             let impact = "calls that enter or end there may fail";
-            Kind::NodeImpaired.finding(here, problem.description, impact, problem.fix.to_owned())
+            FindingKind::NodeImpaired.finding(here, problem.description, impact, problem.fix.to_owned())
         };
         let mut own_findings: Vec<_> =
             cluster::own_problems(&self.local, &self.auth, &view).into_iter().map(impaired).collect();
@@ -82,7 +82,7 @@ impl OwnReport {
                         host.table.as_deref(),
                     ));
                 }
-                if let Some(reason) = activity.why_refusing_all() {
+                if let Some(reason) = activity.reason_for_refusing_all() {
                     own_findings.push(findings::of_refusing_listener(
                         here,
                         listen,
@@ -95,7 +95,7 @@ impl OwnReport {
                 own_findings.extend(findings::of_listener(here, listen, service, known_services.clone()));
             }
         }
-        own_findings.sort_by_key(|finding| Kind::named(&finding.check));
+        own_findings.sort_by_key(|finding| FindingKind::named(&finding.check));
         own_findings
     }
 }

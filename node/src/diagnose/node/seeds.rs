@@ -5,7 +5,7 @@
 
 use super::finding;
 use futures_util::future::join_all;
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_cluster::{enrol::resolve_all, gossip::Gossip};
 use p2p_peer::{DIAL_TIMEOUT, dial, relay::DetourCause};
 use p2p_proto::v1::{Finding, MemberState};
@@ -86,8 +86,10 @@ async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
 async fn coordinators_among(addresses: Vec<SocketAddr>, gossip: &Gossip) -> Vec<String> {
     let config = &gossip.pool().identity().current().peer_client_config();
     let probes = addresses.into_iter().map(|address| async move {
-        let connection =
-            timeout(DIAL_TIMEOUT, dial(address, config.clone(), &Live::default())).await.ok()?.ok()?;
+        let connection = timeout(DIAL_TIMEOUT, dial(address, config.clone(), &LiveConnections::default()))
+            .await
+            .ok()?
+            .ok()?;
         let is_coordinator = connection.peer_certificate()?.spiffe.role == Role::Coordinator;
         if is_coordinator { Some(address.to_string()) } else { None }
     });

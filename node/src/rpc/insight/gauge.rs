@@ -1,7 +1,7 @@
 //! `p2p_findings`: the findings as a metric, so that alerts agree with them.
 
 use super::Statistics;
-use crate::{diagnose::cluster::Kind, local_node::LocalNode};
+use crate::{diagnose::cluster::FindingKind, local_node::LocalNode};
 use p2p_proto::v1::Finding;
 use p2p_telemetry::Metrics;
 use p2p_transport::shutdown::{Phase, ShutdownWatch};
@@ -32,7 +32,8 @@ impl Collector for FindingsGauge {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         self.scraped.notify_one();
         let findings = self.findings.borrow();
-        let mut counts: BTreeMap<_, i64> = Kind::ALL.iter().map(|kind| ((kind.name(), ""), 0)).collect();
+        let mut counts: BTreeMap<_, i64> =
+            FindingKind::ALL.iter().map(|kind| ((kind.name(), ""), 0)).collect();
         for Finding { check, service, .. } in findings.iter() {
             // A member's statistics may name anything, and the encoder escapes nothing.
             let service = if ServiceName::or_pattern(service).is_ok() { service.as_str() } else { "" };

@@ -1,7 +1,7 @@
 //! This node's listeners, each with the providers that it leads to.
 
 use crate::rpc::services::UserServices;
-use p2p_config::{Listener, Running, declared::Declared};
+use p2p_config::{Listener, RunningConfig, declared::DeclaredListener};
 use p2p_proto::v1::{ListenerInfo, ServiceInfo, ServiceState};
 use p2p_proxy::insight::Insight;
 use p2p_types::{Protocol, ServiceName};
@@ -14,7 +14,7 @@ const PROVIDERS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct LocalListeners {
     pub services: UserServices,
-    pub running: Running,
+    pub running: RunningConfig,
     pub insight: Arc<Insight>,
 }
 
@@ -25,8 +25,8 @@ impl LocalListeners {
         let info = |listener: &Listener, problem| {
             self.describe(listener, problem, &services, names_problem.as_deref())
         };
-        let mut all: Vec<_> = self.running.in_force().listeners.iter().map(|own| info(own, None)).collect();
-        for Declared { listener, problem } in self.running.declared() {
+        let mut all: Vec<_> = self.running.current().listeners.iter().map(|own| info(own, None)).collect();
+        for DeclaredListener { listener, problem } in self.running.declared() {
             all.push(ListenerInfo { from_policy: true, ..info(&listener, problem) });
         }
         all

@@ -13,7 +13,7 @@ pub(crate) use stats::Statistics;
 use super::{from_root_coordinator, permit::Permitted, root_coordinator_only};
 use crate::local_node::LocalNode;
 use futures_util::stream::BoxStream;
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_proto::v1::{
     CountUnservedRequest, CountUnservedResponse, FindUnexpectedRequest, FindUnexpectedResponse,
     GetNodeStatsRequest, GetStatsRequest, Stats, TapRequest, TapResponse,
@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status};
 pub(crate) struct Insights {
     pub local: LocalNode,
     pub insight: Arc<Insight>,
-    pub running: Running,
+    pub running: RunningConfig,
     pub statistics: Statistics,
 }
 

@@ -1,7 +1,7 @@
 //! What the cluster has, to compare with the names in a policy.
 
 use crate::{local_node::LocalNode, rpc::members, server::listener::users};
-use p2p_config::policy::{Inventory, Offered};
+use p2p_config::policy::{Inventory, ProvidedService};
 use p2p_gossip::engine::View;
 use p2p_policy::{Labels, Policy, Workload};
 use p2p_proto::v1::{
@@ -81,7 +81,7 @@ fn published(view: &View) -> Inventory {
 }
 
 /// Adds the methods and instances of one node's `record`. The labels of an instance override those of its node.
-fn add_provider(offered: &mut Offered, record: &ServiceRecord, node_labels: &Labels) {
+fn add_provider(offered: &mut ProvidedService, record: &ServiceRecord, node_labels: &Labels) {
     offered.methods.extend(record.methods.iter().map(|method| method.name.clone()));
     offered.schemaless |= record.coverage() == Coverage::All;
     let merged_labels = |own: &Labels| {

@@ -70,7 +70,8 @@ impl Policies {
     /// Describes the newest `revision`, after the members have had `timeout` to enforce it.
     async fn describe_after_spread(&self, revision: &Revision, timeout: Duration) -> PolicyInfo {
         let digest = &revision.stamp.digest;
-        let counts = self.confirmations.count(&self.local, self.store.standing(), digest, timeout).await;
+        let counts =
+            self.confirmations.count(&self.local, self.store.enforcement_status(), digest, timeout).await;
         info(revision, counts)
     }
 
@@ -82,8 +83,9 @@ impl Policies {
         let PolicyInfo { version, document, applied_by, applied_at, .. } = policy.unwrap_or_default();
         // Clients wait 5 s, of which a silent coordinator may have taken three.
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
-        let mut counts = self.confirmations.count(&self.local, self.store.standing(), &digest, timeout).await;
-        let stored = self.local.gossip.policy().borrow().held.current.clone();
+        let mut counts =
+            self.confirmations.count(&self.local, self.store.enforcement_status(), &digest, timeout).await;
+        let stored = self.local.gossip.policy().borrow().versions.current.clone();
         // This change has lost if the stored version is at least as high, and does not descend from it.
         if let Some(winner) = stored
             && winner.content.version >= version
@@ -110,7 +112,7 @@ impl Policies {
 
     /// Reviews a policy, and warns of names that the cluster lacks and of workloads that share a Unix user.
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
-        let stored = self.local.gossip.policy().borrow().held.current.clone();
+        let stored = self.local.gossip.policy().borrow().versions.current.clone();
         let Review { document, refusal, uncovered, warnings: of_providers } =
             self.store.review(text, stored).await?;
         let Survey { inventory, same_user, silent } = inventory::of(&self.local, &document.policy).await;
@@ -136,9 +138,9 @@ impl Policies {
 #[p2p_macros::without_self_bound]
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
-        let stored = self.local.gossip.policy().borrow().held.clone();
+        let stored = self.local.gossip.policy().borrow().versions.clone();
         let revision = if request.get_ref().discarded { stored.discarded } else { stored.current };
-        let closed = self.store.standing().borrow().closed.clone().unwrap_or_default();
+        let closed = self.store.enforcement_status().borrow().closed.clone().unwrap_or_default();
         let info = match revision {
             Some(revision) if request.get_ref().discarded => {
                 let view = self.local.gossip.expected_members().view_without_retired();
@@ -222,7 +224,9 @@ impl PolicyService for Policies {
         request: Request<AwaitPolicyRequest>,
     ) -> Result<Response<AwaitPolicyResponse>, Status> {
         // The call's deadline ends the wait.
-        if !spread::await_here(&self.local.gossip, self.store.standing(), &request.get_ref().digest).await {
+        if !spread::await_here(&self.local.gossip, self.store.enforcement_status(), &request.get_ref().digest)
+            .await
+        {
             return Err(Fault::new(Reason::ShuttingDown, "this node is shutting down").to_status());
         }
         Ok(Response::new(AwaitPolicyResponse {}))

@@ -2,7 +2,7 @@
 
 use crate::{local_node::LocalNode, rpc::members};
 use bytes::Bytes;
-use p2p_cluster::{gossip::Gossip, policy::Standing};
+use p2p_cluster::{gossip::Gossip, policy::EnforcementStatus};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_proto::v1::{
     AwaitPolicyRequest, PolicyInfo, PolicyStamp, policy_service_client::PolicyServiceClient,
@@ -36,11 +36,11 @@ fn is_version(stamp: Option<&PolicyStamp>, digest: &Bytes) -> bool {
 /// Waits until this node enforces the version with `digest`, or a descendant of it. Returns `false` if the node stops first.
 pub(super) async fn await_here(
     gossip: &Gossip,
-    mut policy_status: watch::Receiver<Standing>,
+    mut policy_status: watch::Receiver<EnforcementStatus>,
     digest: &Bytes,
 ) -> bool {
     let follows = |enforced: &PolicyStamp| {
-        let stored = gossip.policy().borrow().held.current.clone();
+        let stored = gossip.policy().borrow().versions.current.clone();
         let Some(stored) = stored else { return false };
         // The lineage runs from the newest version to the oldest.
         let mut from_enforced = stored.lineage().skip_while(|version| *version != enforced.digest);
@@ -115,7 +115,7 @@ impl Confirmations {
     pub(super) async fn count(
         &self,
         local: &LocalNode,
-        policy_status: watch::Receiver<Standing>,
+        policy_status: watch::Receiver<EnforcementStatus>,
         digest: &Bytes,
         timeout: Duration,
     ) -> PolicyInfo {

@@ -6,7 +6,7 @@ use p2p_auth::Auth;
 use p2p_proto::v1::{DeployLease, InstanceId, LeasePhase, LeaseRequest, LeaseResponse, RivalLease};
 use p2p_proxy::{
     router::Router,
-    upstream::{Covered, Deploy, LeaseState, Rivals, Selector},
+    upstream::{Competitors, Deploy, LeaseCoverage, LeaseState, Selector},
 };
 use p2p_transport::error::Fault;
 use p2p_types::{NodeId, ServiceName};
@@ -39,17 +39,19 @@ impl DeployLeases {
             )));
         }
         let selectors = request.names.iter().map(|name| selector(name)).collect::<Result<_, _>>()?;
-        let deploy = Deploy { id: request.id, selectors, by: actor };
+        let deploy = Deploy { id: request.id, selectors, actor };
 
         let leases = self.services.upstreams.leases();
         let covered = leases.covered(&deploy);
         let others = OtherHosts::find(&self.local, &self.auth, &covered);
         let mut competing: Vec<_> =
-            covered.rivals.iter().map(|lease| (self.local.id.clone(), *lease)).collect();
+            covered.competing_leases.iter().map(|lease| (self.local.id.clone(), *lease)).collect();
         competing.extend(others.leases);
-        let competition =
-            Rivals { leases: competing.iter().map(|(_, lease)| *lease).collect(), is_alone: !others.exist };
-        let state = leases.act(&deploy, request.action(), &competition).await?;
+        let competition = Competitors {
+            leases: competing.iter().map(|(_, lease)| *lease).collect(),
+            is_sole_host: !others.exist,
+        };
+        let state = leases.perform(&deploy, request.action(), &competition).await?;
 
         let mut services = self.services.list();
         services.retain(|service| covered.services.iter().any(|name| name.as_str() == service.name));
@@ -96,7 +98,7 @@ struct OtherHosts {
 impl OtherHosts {
     /// Skips members that are gone, since they cannot end their lease, and members that the policy excludes, since they must not
     /// hold up deploys.
-    fn find(local: &LocalNode, auth: &Auth, covered: &Covered) -> Self {
+    fn find(local: &LocalNode, auth: &Auth, covered: &LeaseCoverage) -> Self {
         let policy = auth.cluster_policy().policy().cloned().unwrap_or_default();
         let view = local.view();
         let mut others = Self::default();

@@ -5,7 +5,7 @@ use p2p_proto::v1::{
     CircuitState, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
 };
 use p2p_proxy::{
-    registry::{Endpoint, Registry, Snapshot},
+    registry::{Endpoint, EndpointSnapshot, Registry},
     upstream::Upstreams,
 };
 use p2p_types::{NodeId, Protocol};
@@ -111,7 +111,7 @@ fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<&Endpoin
     if let Some(reason) = endpoint.ejection() {
         row.ejection = reason.to_string();
     }
-    let Snapshot { circuit, in_flight, latency } = endpoint.snapshot();
+    let EndpointSnapshot { circuit, in_flight, latency } = endpoint.snapshot();
     match circuit {
         p2p_balancer::CircuitState::Closed => row.circuit = CircuitState::Closed.into(),
         p2p_balancer::CircuitState::HalfOpen => row.circuit = CircuitState::HalfOpen.into(),

@@ -3,11 +3,11 @@
 use super::{UserServices, invalid, name, with_instance};
 use bytes::Bytes;
 use p2p_config::{
-    Running,
+    RunningConfig,
     service::{CertificatePaths, DecodedSettings, EncodedSettings, ServiceFiles},
 };
 use p2p_proto::v1::{RegisterServiceResponse, RegisterWithOptionsRequest, ServiceInfo, UpstreamInfo};
-use p2p_proxy::upstream::{Definition, Settings, Terms, read_client_certificate};
+use p2p_proxy::upstream::{Definition, RegistrationTerms, Settings, read_client_certificate};
 use p2p_transport::error::Fault;
 use p2p_types::ServiceName;
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl Registration {
 /// Registers an upstream.
 pub(in crate::rpc) async fn register(
     user_services: &UserServices,
-    running: &Running,
+    running: &RunningConfig,
     registration: Registration,
     actor: String,
 ) -> Result<RegisterServiceResponse, Fault> {
@@ -100,7 +100,7 @@ pub(in crate::rpc) async fn register(
     check_is_not_this_node(running, &definition.settings)?;
 
     let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
-    let terms = Terms { by: actor, lease, keeps_health_url: registration.keeps_health_url };
+    let terms = RegistrationTerms { actor, lease, keeps_health_url: registration.keeps_health_url };
     let registered = user_services.upstreams.add(definition, terms).await?;
     let services = served_by(user_services.list(), &registered.names);
     Ok(RegisterServiceResponse {
@@ -114,17 +114,17 @@ pub(in crate::rpc) async fn register(
 }
 
 /// Refuses an upstream at this node's own socket, and an upstream or a health URL at one of its listeners.
-fn check_is_not_this_node(running: &Running, settings: &Settings) -> Result<(), Fault> {
-    let config = running.in_force();
+fn check_is_not_this_node(running: &RunningConfig, settings: &Settings) -> Result<(), Fault> {
+    let config = running.current();
     if config.listen_socket.is_some_and(|own| settings.upstream.is_socket(&own)) {
         return Err(invalid("that is this node's own listen_socket; name the socket of the service"));
     }
-    if running.listeners().iter().any(|own| own.is(&settings.upstream)) {
+    if running.listeners().iter().any(|own| own.is_reached_at(&settings.upstream)) {
         return Err(invalid("that is one of this node's own listeners; name the port of the service"));
     }
     if let Some(url) = &settings.health_url
         && let Some(address) = url.address()
-        && running.listeners().iter().any(|own| own.is(&address))
+        && running.listeners().iter().any(|own| own.is_reached_at(&address))
     {
         return Err(invalid(
             "the health URL is one of this node's own listeners; name the port of the server",

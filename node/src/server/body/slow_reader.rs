@@ -83,7 +83,7 @@ mod tests {
     };
     use http::{Request, Response};
     use http_body_util::Full;
-    use p2p_auth::revocation::Live;
+    use p2p_auth::revocation::LiveConnections;
     use p2p_types::Principal;
     use tokio::time::Instant;
     use tonic::body::Body;
@@ -92,7 +92,7 @@ mod tests {
     async fn time_until_closed(principal: Principal, window: u32, length: usize) -> Option<Duration> {
         let permit =
             admission(1, 1, 1).admit(A, crate::server::connection::admission::Entrance::Port).expect("room");
-        permit.bind_credentials(&Live::default().register(principal, Vec::new()));
+        permit.bind_credentials(&LiveConnections::default().register(principal, Vec::new()));
         let (near, far) = tokio::io::duplex(1024);
         let calls = permit.calls();
         let server = tokio::spawn(async move {

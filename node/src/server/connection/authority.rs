@@ -14,7 +14,7 @@ use p2p_transport::{
         flag::{PADDED, PRIORITY},
         kind::{CONTINUATION, HEADERS},
     },
-    tap::Reading,
+    tap::ReadHook,
 };
 use std::{
     io,
@@ -211,7 +211,7 @@ impl HpackState {
     }
 }
 
-impl Reading for Authority {
+impl ReadHook for Authority {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,

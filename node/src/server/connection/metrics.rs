@@ -2,7 +2,7 @@
 
 use super::ends::ClientError;
 use crate::server::ServerLimits;
-use p2p_proxy::limit::LATE_PER_SECOND;
+use p2p_proxy::limit::DELAYED_PER_SECOND;
 use p2p_telemetry::Metrics;
 use p2p_transport::{head::HEAD_MAX, resets::RESETS_MAX};
 use prometheus_client::{
@@ -61,7 +61,7 @@ impl ConnectionMetrics {
         metrics.constant(
             "connection_rests_limit",
             "Late refusals per second that a client may cause before its connections are read more slowly",
-            LATE_PER_SECOND,
+            DELAYED_PER_SECOND,
         );
         metrics.constant("connection_resets_limit", "Calls that a client may keep cancelling per 10 s, each as soon as it has made it, before its connection is closed", RESETS_MAX);
         metrics.constant("request_headers_limit_bytes", "Maximum size of a request's head", HEAD_MAX);

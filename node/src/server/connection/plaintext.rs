@@ -9,7 +9,7 @@ use h2::server::SendResponse;
 use http::{HeaderMap, Response, StatusCode, header};
 use p2p_transport::{
     error::{Fault, Reason},
-    head::HEAD_TAKEN,
+    head::HEADER_LIST_MAX,
 };
 use std::io;
 use tokio::{
@@ -77,7 +77,7 @@ async fn advise_http1(tcp: &mut TcpStream) -> io::Result<()> {
 /// Responds to the first request and to the requests that are already on their way, and then closes the connection.
 async fn advise_http2(tcp: &mut TcpStream) -> Result<(), h2::Error> {
     let mut builder = h2::server::Builder::new();
-    builder.max_header_list_size(HEAD_TAKEN).max_concurrent_streams(REQUESTS_MAX);
+    builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_streams(REQUESTS_MAX);
     let mut connection = builder.handshake(tcp).await?;
     let mut responded = 0;
     while let Some(accepted) = connection.accept().await {

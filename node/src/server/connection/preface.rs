@@ -5,7 +5,7 @@
 //! reads instead: when the first head is late, and in HTTP/1 when any later head is not completed in time.
 
 use super::admission::CallCounter;
-use p2p_transport::tap::{Reading, Tap};
+use p2p_transport::tap::{ReadHook, Tap};
 use std::{
     io,
     pin::Pin,
@@ -138,7 +138,7 @@ impl HeadDeadline {
     }
 }
 
-impl Reading for HeadDeadline {
+impl ReadHook for HeadDeadline {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,

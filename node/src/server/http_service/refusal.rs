@@ -65,7 +65,7 @@ pub(super) fn lan_name(host: &str) -> String {
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut fault = Fault::from(status.clone());
     if let Some(info) = status.get_details_error_info() {
-        let named = Reason::ALL.into_iter().find(|reason| reason.row().word == info.reason);
+        let named = Reason::ALL.into_iter().find(|reason| reason.row().label == info.reason);
         fault.reason = named.unwrap_or(fault.reason);
         // Two keys of the metadata override the reason: a message was too large, or access ended after the request was sent.
         if info.metadata.contains_key("oversized") {
@@ -103,7 +103,7 @@ pub(super) fn response(status: &Status) -> Response<Body> {
             "http_protocol_error"
         }
     };
-    let value = format!("p2p; error={error}; details=\"{}\"", fault.reason.row().word);
+    let value = format!("p2p; error={error}; details=\"{}\"", fault.reason.row().label);
     let mut response = fault.into_http();
     let headers = response.headers_mut();
     secure(headers);

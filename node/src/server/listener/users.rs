@@ -67,7 +67,7 @@ pub(in crate::server) async fn retry_name(connection: &Connection) {
     if let Some(uid) = connection.unnamed_user()
         && let Ok(Some(name)) = timeout(REQUEST_TIMEOUT, look_up(uid)).await
     {
-        connection.name_user(name);
+        connection.set_user_name(name);
     }
 }
 

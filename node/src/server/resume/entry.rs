@@ -13,7 +13,7 @@ use p2p_proxy::router::ViaRelay;
 use p2p_transport::{
     shutdown::Phase,
     tcp,
-    tcp::{Broken, CallerEnd, ClientWatch, Parked, Resume, Socket},
+    tcp::{CallerEnd, ClientWatch, ConnectionError, Parked, Resume, Socket},
 };
 use p2p_types::{MethodPath, NodeId, lock};
 use std::{sync::Arc, time::Duration};
@@ -72,11 +72,11 @@ impl<'a> Client<'a> {
     }
 
     /// Carries a new connection until it ends, or the next process takes it over.
-    pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), Broken> {
+    pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), ConnectionError> {
         // Boxed here and below, so that an open connection does not keep the memory that only its start needs.
         let accepted = match Box::pin(self.call(Resume::Offer, None, Some(socket.watch_client()))).await {
             // A node that is about to restart refuses new calls. The next process makes the call instead.
-            Err(Broken::Call(status))
+            Err(ConnectionError::Call(status))
                 if status.code() == Code::Unavailable && self.stack.parking.is_leaving_to_restart() =>
             {
                 return self.hand_over(&socket);
@@ -91,7 +91,7 @@ impl<'a> Client<'a> {
     }
 
     /// Leaves a socket that was never attached to the next process.
-    fn hand_over(&self, socket: &Socket) -> Result<(), Broken> {
+    fn hand_over(&self, socket: &Socket) -> Result<(), ConnectionError> {
         let socket = Parked::unattached(socket).inspect_err(|error| resets::report(1, &error.to_string()))?;
         let end = handover::Client::of(&self.connection, self.stack.registry.node().clone());
         lock(&self.stack.parking.clients).push(ParkedEnd {
@@ -104,7 +104,10 @@ impl<'a> Client<'a> {
     }
 
     /// [`Self::serve`] for a connection that is `parked`.
-    pub(in crate::server) async fn serve_parked(mut self, parked: ParkedClient) -> Result<(), Broken> {
+    pub(in crate::server) async fn serve_parked(
+        mut self,
+        parked: ParkedClient,
+    ) -> Result<(), ConnectionError> {
         let mut next = Some(Box::new(parked));
         while let Some(parked) = next {
             let Some(accepted) =
@@ -134,7 +137,7 @@ impl<'a> Client<'a> {
         resume: Resume,
         provider: Option<NodeId>,
         client: Option<ClientWatch>,
-    ) -> Result<Box<AcceptedCall>, Broken> {
+    ) -> Result<Box<AcceptedCall>, ConnectionError> {
         let call = Resumable::new(resume, provider);
         let (end, mut request) = CallerEnd::open(&self.path);
         request.extensions_mut().insert(call.clone());
@@ -163,7 +166,7 @@ impl<'a> Client<'a> {
         &mut self,
         mut accepted: Box<AcceptedCall>,
         socket: Socket,
-    ) -> Result<Option<Box<ParkedClient>>, Broken> {
+    ) -> Result<Option<Box<ParkedClient>>, ConnectionError> {
         let provider = accepted.resuming_provider();
         if let Some(provider) = &provider {
             accepted.allow_detaching(self.stack, provider.clone());
@@ -190,7 +193,7 @@ impl<'a> Client<'a> {
 
     /// Repeats the call that resumes or opens `parked` while its provider is unavailable, until the socket expires. `None` if
     /// this node drains, so that the next process must make the call.
-    async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<AcceptedCall>>, Broken> {
+    async fn await_call(&self, parked: &ParkedClient) -> Result<Option<Box<AcceptedCall>>, ConnectionError> {
         let parking = &self.stack.parking;
         let provider = &parked.end.provider;
         // The latest reason for the delay, which the error quotes if the socket expires.
@@ -203,7 +206,7 @@ impl<'a> Client<'a> {
             let mut delay = Duration::ZERO;
             loop {
                 // The socket counts as an open connection while it waits.
-                let slot = parking.limits.keep_connection(None);
+                let slot = parking.limits.enter_parked_connection(None);
                 let provider_is_back = async {
                     sleep(delay).await;
                     if parked.id.is_none()
@@ -227,7 +230,7 @@ impl<'a> Client<'a> {
                 };
                 // A claim that was cut off may have used up the id, and is then refused.
                 match self.call(resume, target, None).await {
-                    Err(Broken::Call(status)) if status.code() == Code::Unavailable => {
+                    Err(ConnectionError::Call(status)) if status.code() == Code::Unavailable => {
                         reason = status.message().to_owned()
                     }
                     called => return called.map(Some),
@@ -241,7 +244,7 @@ impl<'a> Client<'a> {
     }
 }
 
-fn cannot_resume(reason: &str) -> Broken {
+fn cannot_resume(reason: &str) -> ConnectionError {
     Status::unavailable(format!("it cannot be resumed: {reason}")).into()
 }
 
@@ -280,7 +283,7 @@ impl Parking {
     }
 
     /// Waits until `provider` takes calls, even if other providers do so already.
-    async fn await_provider(&self, provider: &NodeId) -> Result<(), Broken> {
+    async fn await_provider(&self, provider: &NodeId) -> Result<(), ConnectionError> {
         let registry = &self.registry;
         let mut updates = registry.updates();
         while provider != registry.node() {

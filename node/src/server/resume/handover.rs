@@ -99,7 +99,7 @@ impl Client {
 
 /// All parked sockets of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Sockets {
+pub(crate) struct ParkedSockets {
     pub(in crate::server) clients: Vec<ParkedEnd<Client>>,
     pub(in crate::server) servers: Vec<ParkedEnd<Server>>,
     /// How many connections the old process has reset, and logged.
@@ -248,7 +248,7 @@ pub(in crate::server) fn fuzz(bytes: &[u8]) {
 }
 
 /// Leaves `sockets` in the service manager's store. Sockets that do not fit are reset.
-pub(super) fn store(sockets: &Sockets) {
+pub(super) fn store(sockets: &ParkedSockets) {
     let count = sockets.clients.len() + sockets.servers.len();
     if count == 0 && sockets.resets == 0 {
         return;
@@ -261,7 +261,7 @@ pub(super) fn store(sockets: &Sockets) {
 }
 
 /// Sends `sockets` into a new socket pair. Returns the end from which they can be received, and how many of them fit.
-fn pack(Sockets { clients, servers, resets, .. }: &Sockets) -> io::Result<(UnixStream, usize)> {
+fn pack(ParkedSockets { clients, servers, resets, .. }: &ParkedSockets) -> io::Result<(UnixStream, usize)> {
     let of_clients = clients.iter().map(|client| Record::of(client, End::Client(client.end.clone())));
     let of_servers = servers.iter().map(|server| Record::of(server, End::Server(server.end.clone())));
     let mut file = BufWriter::new(memory_file()?);
@@ -337,15 +337,15 @@ fn receive(pair: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
 /// # Errors
 ///
 /// They cannot be matched to their records, and all of them are reset.
-pub(crate) fn inherit() -> io::Result<Sockets> {
+pub(crate) fn inherit() -> io::Result<ParkedSockets> {
     match fdstore::take_parked() {
         Some(pair) => unpack(pair.as_fd()),
-        None => Ok(Sockets::default()),
+        None => Ok(ParkedSockets::default()),
     }
 }
 
 /// Receives what [`pack`] has sent, and matches the sockets to their records by their order.
-fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
+fn unpack(pair: BorrowedFd<'_>) -> io::Result<ParkedSockets> {
     let mut descriptors = Vec::new();
     while let batch = receive(pair)?
         && !batch.is_empty()
@@ -353,7 +353,7 @@ fn unpack(pair: BorrowedFd<'_>) -> io::Result<Sockets> {
         descriptors.extend(batch);
     }
     let mut descriptors = descriptors.into_iter();
-    let mut sockets = Sockets::default();
+    let mut sockets = ParkedSockets::default();
     // An earlier start may have emptied the pair.
     let Some(mut file) = descriptors.next().map(File::from) else { return Ok(sockets) };
     let mut bytes = Vec::new();
@@ -427,7 +427,7 @@ mod tests {
         let mut servers: Vec<_> = (0..BATCH + 9).map(|number| parked_end(number, server(number))).collect();
         servers[0].expires = Instant::now();
         let (pair, packed) =
-            pack(&Sockets { clients: vec![parked_end(7, client())], servers, resets: 3, expired: 0 })
+            pack(&ParkedSockets { clients: vec![parked_end(7, client())], servers, resets: 3, expired: 0 })
                 .unwrap();
         assert_eq!(packed, BATCH + 10);
         std::thread::sleep(Duration::from_millis(2));

@@ -162,7 +162,7 @@ impl Parking {
         let clients = std::mem::take(&mut *lock(&self.clients));
         let servers = self.servers.take_all();
         if let Some(earlier) = self.earlier_resets.get() {
-            handover::store(&handover::Sockets {
+            handover::store(&handover::ParkedSockets {
                 clients,
                 servers,
                 resets: resets::total() - earlier,
@@ -201,7 +201,7 @@ impl Parking {
     /// The offer or claim of `request`, if this node or an entry node has made it. A client's header is removed and ignored.
     pub(super) fn resumable(&self, caller: &Caller, request: &mut Request<Body>) -> Option<Arc<Resumable>> {
         if let Some(own) = request.extensions_mut().remove::<Arc<Resumable>>() {
-            own.resume.ask(request.headers_mut());
+            own.resume.add_to_request(request.headers_mut());
             return Some(own);
         }
         let resume = Resume::take(request.headers_mut())?;

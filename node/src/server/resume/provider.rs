@@ -126,7 +126,7 @@ impl Parking {
         };
         // A connection within this host counts once, with its client's socket.
         let is_remote = entry != self.registry.node();
-        let slot = is_remote.then(|| self.limits.keep_connection(Some(entry)));
+        let slot = is_remote.then(|| self.limits.enter_parked_connection(Some(entry)));
         let id = *id;
         // Locked before the task is spawned, because the task may end at once, and must then find the socket.
         let mut servers = lock(&self.servers.0);
@@ -173,7 +173,7 @@ impl Parking {
         }
         let ParkedSocket { parked_end, connection_guard, .. } = match lock(&self.servers.0).entry(id) {
             Entry::Occupied(parked) if belongs_to_caller(&parked.get().parked_end.end) => {
-                if parked.get().connection_guard.is_barred() {
+                if parked.get().connection_guard.refuses_calls() {
                     return Err(retry_later(
                         "the instance of this connection has not passed its health check",
                     ));

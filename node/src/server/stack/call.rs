@@ -17,7 +17,7 @@ use tonic::body::Body;
 /// Gives the call's statistics its deadline, and lets the router record its attempts there.
 pub(super) fn track_attempts(exchange: &mut Exchange<'_>, deadline: Option<Instant>) {
     if let Some(stats_guard) = &exchange.stats_guard {
-        stats_guard.follow(&mut exchange.request, deadline);
+        stats_guard.attach_to(&mut exchange.request, deadline);
     }
 }
 

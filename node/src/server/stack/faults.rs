@@ -30,7 +30,7 @@ impl Faults {
             "HTTP/2 streams that this node reset because their client violated the protocol",
         );
         let by_reason =
-            Reason::ALL.map(|reason| faults.get_or_create_owned(&Labels { reason: reason.row().word }));
+            Reason::ALL.map(|reason| faults.get_or_create_owned(&Labels { reason: reason.row().label }));
         Self { by_reason, violations, warnings: Throttle::new() }
     }
 
@@ -53,7 +53,7 @@ impl Faults {
 mod tests {
     use super::*;
     use p2p_telemetry::code_label;
-    use p2p_transport::error::{Retry, Row, Source};
+    use p2p_transport::error::{FaultSource, ReasonRow, Retry};
 
     #[test]
     fn every_reason_has_its_own_counter() {
@@ -75,11 +75,11 @@ mod tests {
         let lines: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
         assert_eq!(lines.len(), Reason::ALL.len());
         for (reason, line) in Reason::ALL.into_iter().zip(lines) {
-            let Row { word, code, http, source, retry } = reason.row();
+            let ReasonRow { word, code, http, source, retry } = reason.row();
             let source = match source {
-                Source::Caller => "caller",
-                Source::Us => "us",
-                Source::Provider => "provider",
+                FaultSource::Caller => "caller",
+                FaultSource::Us => "us",
+                FaultSource::Provider => "provider",
             };
             let retry = match retry {
                 Retry::No => "no",

@@ -284,7 +284,7 @@ impl Stack {
         connection: Arc<Connection>,
         mut request: Box<Request<Body>>,
     ) -> impl Future<Output = Response<ResponseBody>> {
-        match self.tracer.arrive(request.headers_mut()) {
+        match self.tracer.trace_incoming(request.headers_mut()) {
             None => Either::Left(self.respond_through_layers(connection, request)),
             Some(trace) => Either::Right(Box::pin(self.respond_traced(trace, connection, request))),
         }

@@ -7,8 +7,8 @@ use super::{
 use crate::{gateway::Endpoint, server::body::response::ResponseBody};
 use http::{Request, Response};
 use p2p_auth::Connection;
-use p2p_proxy::limit::Weight;
-use p2p_telemetry::trace::{Span, Traced, logged};
+use p2p_proxy::limit::CallClass;
+use p2p_telemetry::trace::{Span, Traced, with_log_span};
 use std::sync::Arc;
 use tonic::body::Body;
 use tracing::Instrument as _;
@@ -31,11 +31,11 @@ impl Stack {
         // HTTP requests, and calls of unknown methods, have no `CallRecorder` that could end the span. They have their response
         // by now, so their span ends here.
         match span.and_then(|span| response.body_mut().end_with(span)) {
-            Some(mut span) if is_call => span.note(response.headers()),
-            Some(mut span) => span.answered_http(response.status()),
+            Some(mut span) if is_call => span.record_grpc_status(response.headers()),
+            Some(mut span) => span.record_http_status(response.status()),
             None => {}
         }
-        response.map(|body| body.map(|inner| logged(inner, log)))
+        response.map(|body| body.map(|inner| with_log_span(inner, log)))
     }
 
     /// The span of a request, if it is recorded here, named after the registered method or the endpoint.
@@ -50,7 +50,9 @@ impl Stack {
         } else {
             RequestKind::of_endpoint(endpoint)
         };
-        if trace.begins() && matches!(kind.weight, Weight::Vital | Weight::Watch | Weight::Forwarded) {
+        if trace.is_root()
+            && matches!(kind.weight, CallClass::Vital | CallClass::Watch | CallClass::Forwarded)
+        {
             return None;
         }
         let span = trace.record(request.headers())?;

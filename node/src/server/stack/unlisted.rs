@@ -13,8 +13,8 @@ use crate::server::body::response::{CallRecorder, ResponseBody};
 use http::{HeaderMap, Request, Response};
 use p2p_auth::{Auth, Caller, access_of};
 use p2p_proxy::{
-    registry::{Method, Part, Registry},
-    router::{GRPC_TIMEOUT, Router, grpc_timeout, timeout_header, within},
+    registry::{Method, Registry, RequestRole},
+    router::{GRPC_TIMEOUT, Router, grpc_timeout, timeout_header, with_deadline},
 };
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{MethodPath, Principal};
@@ -60,7 +60,7 @@ pub(crate) async fn await_listing(
     tokio::select! {
         biased;
         fault = revocation => Err(fault),
-        listed = within(deadline, router.await_method(path, caller, request)) => listed?,
+        listed = with_deadline(deadline, router.await_method(path, caller, request)) => listed?,
     }
 }
 
@@ -104,7 +104,7 @@ fn retarget(exchange: &mut Exchange<'_>, method: Arc<Method>, deadline: Option<I
         stats_guard.record_http_request(exchange.request.headers());
     }
     exchange.now = Instant::now();
-    let call = exchange.call.insert(CallRecorder::start(method.clone(), Part::Entry, exchange.now));
+    let call = exchange.call.insert(CallRecorder::start(method.clone(), RequestRole::Entry, exchange.now));
     call.set_stats_guard(exchange.stats_guard.clone());
     exchange.target = Target::Grpc(Some(method));
     // The inner layers admit the call again, by the limits of its method.

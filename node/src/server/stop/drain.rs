@@ -78,7 +78,7 @@ pub(in crate::server) async fn tunnel<F: Future>(
         node.reached(Phase::Stopped).await;
         signal.advance(Phase::Stopped);
     };
-    let served = p2p_transport::liveness::beside(follow, serve(watch.clone())).await;
+    let served = p2p_transport::liveness::with_background(follow, serve(watch.clone())).await;
     if watch.phase() == Phase::Draining {
         timeout(TUNNEL_FLUSH, closed).await.ok();
     }

@@ -2,7 +2,7 @@
 
 use crate::server::{
     body::idle::Activity,
-    stop::wait::{Direction, OpenCall, Step},
+    stop::wait::{Direction, OpenCall, StopStep},
 };
 use p2p_types::lock;
 use slab::Slab;
@@ -90,7 +90,7 @@ impl InFlight {
     }
 
     /// Whether a call other than a stream has been open for at least `age`.
-    pub(crate) fn has_call_of(&self, age: Duration) -> bool {
+    pub(crate) fn has_call_older_than(&self, age: Duration) -> bool {
         self.any(Instant::now(), |call| call.age >= age)
     }
 
@@ -102,7 +102,7 @@ impl InFlight {
                 return false;
             }
             let Some(call) = entry.as_call(Instant::now()) else { return false };
-            Step::CutOver.awaits(call, started_at.elapsed(), grace)
+            StopStep::CutOver.awaits(call, started_at.elapsed(), grace)
         };
         while self.0.iter().any(|shard| lock(shard).iter().any(|(_, entry)| is_awaited(entry))) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -110,7 +110,7 @@ impl InFlight {
     }
 
     /// Waits for the calls that `step` awaits. Returns whether a call from before the step's start is still open.
-    pub(crate) async fn wait(&self, step: Step, started_at: Instant, grace: Duration) -> bool {
+    pub(crate) async fn wait(&self, step: StopStep, started_at: Instant, grace: Duration) -> bool {
         loop {
             let now = Instant::now();
             if !self.any(now, |call| step.awaits(call, now - started_at, grace)) {

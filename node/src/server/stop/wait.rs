@@ -33,7 +33,7 @@ pub(crate) enum Direction {
 
 /// A step of a stop in which the node waits for calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum StopStep {
     /// Everything serves as usual.
     Finish,
     /// The servers of the calls in this direction may need the node's listeners or TCP services, so those stay open.
@@ -42,7 +42,7 @@ pub(crate) enum Step {
     CutOver,
 }
 
-impl Step {
+impl StopStep {
     /// The longest duration of this step, given `shutdown_grace`.
     pub(crate) fn timeout(self, grace: Duration) -> Duration {
         match self {
@@ -79,7 +79,7 @@ mod tests {
 
     /// The seconds of the cut-over, for outbound calls that last from one second to another.
     fn cut_over(calls: &[Range<u64>], is_repeatable: bool) -> Range<u64> {
-        let end_of = |step: Step, began: u64| {
+        let end_of = |step: StopStep, began: u64| {
             let awaits = |call: &Range<u64>, now: u64| {
                 let age = Duration::from_secs(now - call.start);
                 let open = OpenCall { age, direction: Direction::Outbound, is_repeatable };
@@ -87,8 +87,8 @@ mod tests {
             };
             (began..).find(|now| !calls.iter().any(|call| call.contains(now) && awaits(call, *now))).unwrap()
         };
-        let began = end_of(Step::Finish, SIGNAL) + LEAVE_MIN.as_secs();
-        began..end_of(Step::CutOver, began)
+        let began = end_of(StopStep::Finish, SIGNAL) + LEAVE_MIN.as_secs();
+        began..end_of(StopStep::CutOver, began)
     }
 
     #[test]

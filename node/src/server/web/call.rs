@@ -15,7 +15,7 @@ use p2p_proxy::{
     registry::Method,
     router::{
         GRPC_TIMEOUT, JsonMethod, ResponseLimit, RouteSettings, Router,
-        messages::{Encoding, Messages, envelope, packed},
+        messages::{Encoding, Messages, compressed_envelope, envelope},
     },
 };
 use p2p_transport::error::{Fault, Reason};
@@ -174,7 +174,7 @@ impl Codec {
         let mut messages = Messages::new(body, dialect.encoding, limit);
         let message = match (&dialect.query, dialect.protocol) {
             (Some(message), _) => dialect.encoding.decompress(message.clone(), limit)?,
-            (None, Protocol::Unary) => messages.bare().await?,
+            (None, Protocol::Unary) => messages.read_unenveloped().await?,
             (None, _) => match messages.next().await? {
                 Some(message) if messages.next().await?.is_none() => message,
                 // UNIMPLEMENTED is gRPC's code for a wrong number of messages.
@@ -204,8 +204,10 @@ impl Codec {
     /// Turns a `message` of the provider into the client's codec and compression, in an envelope.
     fn decode_response(&self, message: Bytes) -> Result<Bytes, Fault> {
         Ok(match &self.json {
-            Some(json) => packed(json.decode(message, self.limit)?.as_bytes(), self.dialect.takes_gzip),
-            None => packed(&message, self.dialect.takes_gzip),
+            Some(json) => {
+                compressed_envelope(json.decode(message, self.limit)?.as_bytes(), self.dialect.takes_gzip)
+            }
+            None => compressed_envelope(&message, self.dialect.takes_gzip),
         })
     }
 

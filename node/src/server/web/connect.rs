@@ -105,7 +105,7 @@ fn append_trailers(headers: &mut HeaderMap, trailers: &HeaderMap) {
 /// The delay that `status` requests before a retry, in whole seconds and at least one.
 fn retry_after(status: &Status) -> Option<u64> {
     let reason = status.get_details_error_info().map(|info| info.reason);
-    if reason.as_deref() == Some(Reason::ProviderBusy.row().word) {
+    if reason.as_deref() == Some(Reason::ProviderBusy.row().label) {
         return Some(BUSY_RETRY_AFTER.as_secs());
     }
     let pushback = status.metadata().get("grpc-retry-pushback-ms")?;

@@ -21,9 +21,9 @@ struct TracedBody {
 
 impl Span {
     /// Ends the span with `response`, and records its status.
-    pub fn follow(mut self, response: Response<Body>) -> Response<Body> {
+    pub fn end_with_response(mut self, response: Response<Body>) -> Response<Body> {
         self.record_http(response.headers());
-        self.note(response.headers());
+        self.record_grpc_status(response.headers());
         if response.body().is_end_stream() {
             return response;
         }
@@ -32,7 +32,7 @@ impl Span {
 }
 
 /// Attributes log lines written while `body` is polled to the span `log`.
-pub fn logged(body: Body, log: tracing::Span) -> Body {
+pub fn with_log_span(body: Body, log: tracing::Span) -> Body {
     if body.is_end_stream() { body } else { Body::new(TracedBody { body, span: None, log }) }
 }
 
@@ -51,7 +51,7 @@ impl HttpBody for TracedBody {
             match frame {
                 // A data frame leaves the span open. Trailers, an error and the end of the body close it.
                 Some(Ok(frame)) => match frame.trailers_ref() {
-                    Some(trailers) => span.note(trailers),
+                    Some(trailers) => span.record_grpc_status(trailers),
                     None => return polled,
                 },
                 Some(Err(status)) => span.record_status(status.code()),

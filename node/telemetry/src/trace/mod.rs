@@ -29,7 +29,7 @@ mod span;
 #[cfg(test)]
 mod tests;
 
-pub use body::logged;
+pub use body::with_log_span;
 pub(crate) use context::{TRACESTATE, TraceId};
 pub use context::{TraceContext, TraceHeaders};
 pub use settings::Settings;
@@ -120,7 +120,7 @@ impl Tracer {
 
     /// Decides whether an incoming request is traced, and writes the span that processes it to its headers. The headers of a
     /// request that is not traced change only if its caller has sampled it: they then say that it is not sampled.
-    pub fn arrive(&self, headers: &mut HeaderMap) -> Option<Traced> {
+    pub fn trace_incoming(&self, headers: &mut HeaderMap) -> Option<Traced> {
         let parent = TraceContext::of(headers);
         let Some(recorder) = &self.0 else {
             let context = parent.filter(|parent| parent.sampled)?;
@@ -171,7 +171,7 @@ impl Tracer {
 
 impl Traced {
     /// Whether the trace begins with this request: its caller sent no trace context.
-    pub fn begins(&self) -> bool {
+    pub fn is_root(&self) -> bool {
         self.parent.is_none()
     }
 

@@ -97,7 +97,7 @@ impl Span {
     }
 
     /// Adds the address of the server.
-    pub fn at(self, host: impl Into<String>, port: u16) -> Self {
+    pub fn with_server_address(self, host: impl Into<String>, port: u16) -> Self {
         let mut span = self.with("server.address", host);
         span.attributes.push(KeyValue::new("server.port", i64::from(port)));
         span
@@ -131,7 +131,7 @@ impl Span {
     }
 
     /// Records the HTTP status of the response.
-    pub fn answered_http(&mut self, status: http::StatusCode) {
+    pub fn record_http_status(&mut self, status: http::StatusCode) {
         self.attributes.push(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
         self.record_outcome(status.is_server_error().then_some(status.as_str()), "");
     }
@@ -147,12 +147,12 @@ impl Span {
     }
 
     /// Records that there was no response. `error` is one of a small set of values, `message` a sentence.
-    pub fn failed(&mut self, error: &str, message: &str) {
+    pub fn record_failure(&mut self, error: &str, message: &str) {
         self.record_outcome(Some(error), message);
     }
 
     /// Records the status, if these headers or trailers contain one.
-    pub fn note(&mut self, headers: &HeaderMap) {
+    pub fn record_grpc_status(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.has_outcome)
             && let Some(outcome) = call_outcome(headers)
         {

@@ -44,7 +44,7 @@ fn a_span_takes_little_room_whatever_its_request_says() {
         let state = HeaderValue::from_str(&format!("a={},b={}", "x".repeat(256), "x".repeat(length - 261)))
             .expect("text");
         headers.insert(TRACESTATE, state.clone());
-        let traced = tracer.arrive(&mut headers).expect("traced");
+        let traced = tracer.trace_incoming(&mut headers).expect("traced");
         drop(traced.record(&headers).expect("recorded").of_endpoint(&method, "other"));
         let span = spans.try_recv().expect("a span");
         assert_eq!(
@@ -60,7 +60,7 @@ fn a_span_takes_little_room_whatever_its_request_says() {
 fn a_request_without_a_trace_costs_no_memory_where_nothing_is_recorded() {
     let (tracer, mut headers) = (Tracer::default(), request(None));
     let taken = allocation_counter::measure(|| {
-        assert!(tracer.arrive(&mut headers).is_none());
+        assert!(tracer.trace_incoming(&mut headers).is_none());
         assert!(tracer.call(&mut headers).is_none());
     });
     assert_eq!(taken.count_total, 0);
@@ -72,7 +72,7 @@ fn where_nothing_is_recorded_headers_pass_as_they_came_and_the_log_names_the_cal
     let tracer = Tracer::default();
     for parent in [SAMPLED, UNSAMPLED, "nonsense"] {
         let mut headers = request(Some(parent));
-        let traced = tracer.arrive(&mut headers);
+        let traced = tracer.trace_incoming(&mut headers);
         assert_eq!(headers, request(Some(parent)));
         assert_eq!(traced.is_some(), parent == SAMPLED);
         let record = traced.and_then(|traced| {
@@ -87,9 +87,9 @@ fn where_nothing_is_recorded_headers_pass_as_they_came_and_the_log_names_the_cal
 async fn a_recorded_request_names_its_own_span_and_each_call_made_for_it_another() {
     let tracer = tracer("").await;
     let mut headers = request(Some(SAMPLED));
-    let traced = tracer.arrive(&mut headers).expect("traced");
+    let traced = tracer.trace_incoming(&mut headers).expect("traced");
     let own = TraceContext::of(&headers).expect("a context");
-    assert!(!traced.begins() && own == traced.context);
+    assert!(!traced.is_root() && own == traced.context);
     assert_eq!(own.trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
     assert_ne!(own.span.to_string(), "00f067aa0ba902b7");
     assert_eq!(headers[TRACESTATE], "shop=1");
@@ -102,14 +102,14 @@ async fn what_is_not_chosen_is_not_chosen_behind_this_node_either() {
     let never = tracer("always_off").await;
     for parent in [None, Some(SAMPLED), Some("nonsense")] {
         let mut headers = request(parent);
-        assert!(never.arrive(&mut headers).is_none() && never.call(&mut headers).is_none());
+        assert!(never.trace_incoming(&mut headers).is_none() && never.call(&mut headers).is_none());
         let forwarded = TraceContext::of(&headers).expect("a context");
         assert!(!forwarded.sampled, "{parent:?}");
         // A `tracestate` without a valid `traceparent` is removed.
         assert_eq!(headers.contains_key(TRACESTATE), parent == Some(SAMPLED));
     }
     let mut headers = request(Some(UNSAMPLED));
-    assert!(tracer("").await.arrive(&mut headers).is_none());
+    assert!(tracer("").await.trace_incoming(&mut headers).is_none());
     assert_eq!(headers, request(Some(UNSAMPLED)));
 }
 
@@ -120,7 +120,7 @@ fn what_is_not_chosen_is_not_chosen_by_another_node_with_the_same_ratio() {
     for _ in 0..100 {
         let mut headers = request(None);
         assert!(tracer.call(&mut headers).is_none());
-        assert!(tracer.arrive(&mut headers).is_none());
+        assert!(tracer.trace_incoming(&mut headers).is_none());
     }
 }
 
@@ -128,9 +128,9 @@ fn what_is_not_chosen_is_not_chosen_by_another_node_with_the_same_ratio() {
 async fn a_request_that_is_not_chosen_costs_no_memory_unless_it_is_passed_on() {
     let never = tracer("always_off").await;
     // The first random number of a thread allocates its generator.
-    assert!(never.arrive(&mut request(None)).is_none());
+    assert!(never.trace_incoming(&mut request(None)).is_none());
     let mut headers = request(None);
-    let taken = allocation_counter::measure(|| assert!(never.arrive(&mut headers).is_none()));
+    let taken = allocation_counter::measure(|| assert!(never.trace_incoming(&mut headers).is_none()));
     assert_eq!((taken.count_total, headers), (0, request(None)));
 }
 
@@ -144,7 +144,7 @@ async fn a_collector_that_is_not_there_costs_spans_and_nothing_else() {
     // This thread never yields, so that nothing is sent in the meantime.
     for _ in 0..spans {
         let mut headers = HeaderMap::new();
-        let traced = tracer.arrive(&mut headers).expect("traced");
+        let traced = tracer.trace_incoming(&mut headers).expect("traced");
         drop(traced.record(&headers).expect("recorded").of_method(Some("shop.Stock/Get")));
     }
     tracer.close().await;

@@ -2,7 +2,7 @@
 
 use crate::support::{Binary, CLUSTER, Certificates, Client, TestNode, sample, write_with_mode};
 use bytes::Bytes;
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_cluster::gossip::NodeKeyring;
 use p2p_gossip::{
     engine::hello,
@@ -10,7 +10,7 @@ use p2p_gossip::{
     record::OwnRecords,
     revocation::Segments,
 };
-use p2p_identity::{Expected, IdentityFiles, IdentityStore, LeafRequest, UnixTime, Validity};
+use p2p_identity::{ExpectedIdentity, IdentityFiles, IdentityStore, LeafRequest, UnixTime, Validity};
 use p2p_peer::dial;
 use p2p_proto::v1::{
     GossipFrame, GossipMessage, Idempotency, MemberState, NodeEviction, NodeRecord, OwnerState, OwnerStates,
@@ -48,8 +48,12 @@ impl Liar {
             ca_key: certificates.path("ca_key.pem"),
         };
         let node: NodeId = name.parse().expect("an id");
-        let expected =
-            Expected { node_id: node.clone(), cluster_id: None, coordinator: false, may_stand_alone: false };
+        let expected = ExpectedIdentity {
+            node_id: node.clone(),
+            cluster_id: None,
+            coordinator: false,
+            may_be_standalone: false,
+        };
         let store = IdentityStore::load(files, expected, UnixTime::now()).expect("an identity");
         let cluster = store.current().cluster_id().clone();
         Self { store: Arc::new(store), cluster, node }
@@ -62,9 +66,10 @@ impl Liar {
 
     /// A client for the gossip service of `to`, with its own connection.
     pub(super) async fn client(&self, to: &TestNode) -> GossipServiceClient<Connection> {
-        let connection = dial(to.address, self.store.current().peer_client_config(), &Live::default())
-            .await
-            .expect("connected");
+        let connection =
+            dial(to.address, self.store.current().peer_client_config(), &LiveConnections::default())
+                .await
+                .expect("connected");
         let origin = format!("https://{}", to.address).parse().expect("a URI");
         GossipServiceClient::with_origin(connection.channel(), origin)
     }

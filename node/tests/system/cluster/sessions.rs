@@ -3,10 +3,12 @@
 use super::renewal::{coordinator, short_lived};
 use crate::support::{Binary, Certificates, Chat, Client, TestNode, eventually, in_days, sample};
 use p2p_auth::{
-    revocation::Live,
+    revocation::LiveConnections,
     session::{ProofError, Session, Side},
 };
-use p2p_identity::{Expected, IdentityFiles, IdentityStore, NodeIdentity, TrustError, UnixTime, Validity};
+use p2p_identity::{
+    ExpectedIdentity, IdentityFiles, IdentityStore, NodeIdentity, TrustError, UnixTime, Validity,
+};
 use p2p_proto::v1::{EvictRequest, cluster_service_client::ClusterServiceClient};
 use rustix::process::Signal;
 use std::{assert_matches, sync::Arc};
@@ -116,11 +118,11 @@ fn identity(certificates: &Certificates, name: &str) -> Arc<NodeIdentity> {
         ca_cert: certificates.path("ca_cert.pem"),
         ca_key: certificates.path("ca_key.pem"),
     };
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: name.parse().expect("an id"),
         cluster_id: None,
         coordinator: false,
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     IdentityStore::load(files, expected, UnixTime::now()).expect("an identity").current()
 }
@@ -137,7 +139,7 @@ fn a_proof_counts_only_for_its_session_side_and_holder() {
     let renewed = identity(&certificates, "a");
     let own = identity(&certificates, "b");
     let session = |side, binding| {
-        let live = Live::default().register_holder(old.certificate());
+        let live = LiveConnections::default().register_holder(old.certificate());
         Session::new(side, [binding; 32], Arc::new(old.certificate().clone()), old.chain_der().to_vec(), live)
     };
     let server = session(Side::Server, 1);

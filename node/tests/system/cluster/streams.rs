@@ -5,7 +5,7 @@ use crate::support::{
     greeter::{HelloReply, HelloRequest, RepeatRequest, greeter_client::GreeterClient},
     sample,
 };
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_peer::dial;
 use p2p_proto::v1::MemberState;
 use p2p_transport::connection::Connection;
@@ -67,7 +67,7 @@ async fn all_four_kinds_of_streaming_pass_through_another_node() {
 /// A client that does not enforce deadlines itself, unlike tonic's own channel.
 async fn unhurried_greeter(cluster: &Cluster, node: &TestNode) -> GreeterClient<Connection> {
     let tls = cluster.certificates.tls_client(Some("admin"), &[b"h2"]);
-    let connection = dial(node.address, tls, &Live::default()).await.expect("connected");
+    let connection = dial(node.address, tls, &LiveConnections::default()).await.expect("connected");
     let origin = format!("https://{}", node.address).parse().expect("a URI");
     GreeterClient::with_origin(connection.channel(), origin)
 }

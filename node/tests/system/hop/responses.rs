@@ -4,7 +4,7 @@ use super::{Pair, Way, both_ways};
 use crate::support::{TIMEOUT, error_details, greeter::HelloRequest};
 use bytes::{BufMut as _, BytesMut};
 use http_body_util::{BodyExt as _, Full};
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_peer::{PeerConnection, dial};
 use prost::Message as _;
 use tonic::{Code, Request, Status, body::Body, metadata::MetadataValue};
@@ -149,7 +149,7 @@ fn raw_to(method: &str, name: &str) -> http::Request<Body> {
 /// A connection to `c1` that reads a response only on demand.
 pub(crate) async fn connection(pair: &Pair) -> PeerConnection {
     let tls = pair.certificates.tls_client(Some("admin"), &[b"h2"]);
-    dial(pair.c1.address, tls, &Live::default()).await.expect("connected")
+    dial(pair.c1.address, tls, &LiveConnections::default()).await.expect("connected")
 }
 
 /// The resident memory of `c1` in KiB.

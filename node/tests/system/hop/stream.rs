@@ -3,7 +3,7 @@
 use super::{Pair, Way, sent};
 use crate::support::{Client, TIMEOUT, eventually, greeter::HelloRequest, sample};
 use http::{HeaderName, HeaderValue};
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_peer::{dial, stream::pack};
 use p2p_proto::v1::{
     GetInfoRequest, PeerAnswer, PeerCall, PeerCancel, PeerFrame, PeerHello, PeerRefusalReason,
@@ -34,7 +34,7 @@ impl Peer {
 
     async fn open_with(pair: &Pair, name: &str, first: Kind) -> Result<Self, Status> {
         let tls = pair.certificates.tls_client(Some(name), &[b"h2"]);
-        let connection = dial(pair.p1.address, tls, &Live::default()).await.expect("connected");
+        let connection = dial(pair.p1.address, tls, &LiveConnections::default()).await.expect("connected");
         let origin = format!("https://{}", pair.p1.address).parse().expect("a URI");
         let (to, frames) = mpsc::channel(4096);
         to.send(PeerFrame { call: 0, kind: Some(first) }).await.expect("room");
@@ -292,7 +292,7 @@ async fn only_nodes_open_streams_and_only_some() {
 async fn no_node_speaks_for_another_by_having_its_stream_forwarded() {
     let pair = Pair::start(Way::Stream).await;
     let tls = pair.certificates.tls_client(Some("p2"), &[b"h2"]);
-    let connection = dial(pair.c1.address, tls, &Live::default()).await.expect("connected");
+    let connection = dial(pair.c1.address, tls, &LiveConnections::default()).await.expect("connected");
     let origin: http::Uri = format!("https://{}", pair.c1.address).parse().expect("a URI");
     let mut request = Request::new(tokio_stream::iter([PeerFrame {
         call: 0,

@@ -11,7 +11,7 @@ use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_peer::dial;
 use p2p_proto::v1::{EchoRequest, system_service_client::SystemServiceClient};
 use p2p_proxy::router::GRPC_TIMEOUT;
@@ -74,7 +74,7 @@ impl Path {
 
     async fn connect(&self) -> Connection {
         let tls = self.certificates.tls_client(Some("admin"), &[b"h2"]);
-        dial(self.entry.address, tls, &Live::default()).await.expect("connected").channel()
+        dial(self.entry.address, tls, &LiveConnections::default()).await.expect("connected").channel()
     }
 
     async fn awaits_running(&mut self, calls: usize) {

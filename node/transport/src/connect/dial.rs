@@ -21,7 +21,7 @@ pub fn may_be_rejection(error: &io::Error) -> bool {
 ///
 /// As [`TcpStream::connect`] and [`refuse_self`].
 pub async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
-    dialled(TcpStream::connect(address).await)
+    check_dial_result(TcpStream::connect(address).await)
 }
 
 /// Treats the `result` of a connection attempt as [`dial`] does.
@@ -29,7 +29,7 @@ pub async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
 /// # Errors
 ///
 /// As [`dial`].
-pub fn dialled(result: io::Result<TcpStream>) -> io::Result<TcpStream> {
+pub fn check_dial_result(result: io::Result<TcpStream>) -> io::Result<TcpStream> {
     match result {
         Ok(stream) => refuse_self(stream),
         Err(error) if may_be_rejection(&error) => Err(io::Error::new(error.kind(), REJECTED)),

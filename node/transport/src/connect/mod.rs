@@ -16,7 +16,7 @@ mod proxy;
 mod proxy_env;
 mod staggered;
 
-pub use dial::{REJECTED, dial, dialled, may_be_rejection, refuse_self};
+pub use dial::{REJECTED, check_dial_result, dial, may_be_rejection, refuse_self};
 pub use host::{Host, HostError};
 pub use proxy::{allow_proxy, connect_to_node, record_resolved};
 pub use proxy_env::ProxyEnv;

@@ -7,7 +7,7 @@ mod outcome;
 mod reason;
 
 pub use outcome::{attempt_outcome, call_outcome, remove_marks};
-pub use reason::{Reason, Retry, Row, Source};
+pub use reason::{FaultSource, Reason, ReasonRow, Retry};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use p2p_types::outcome::CallOutcome;
@@ -60,9 +60,9 @@ pub struct Fault {
     /// The HTTP methods that the path supports, for [`Reason::MethodNotAllowed`].
     pub allow: Option<&'static str>,
     /// How long the response is delayed, because the caller is refused again and again.
-    pub late: Option<Duration>,
+    pub response_delay: Option<Duration>,
     /// Whether the caller presented an invalid token, for [`Reason::Unauthenticated`].
-    pub refused_token: bool,
+    pub is_token_invalid: bool,
     /// A key and a value for programs, carried by `google.rpc.ErrorInfo` and HTTP problems.
     pub metadata: Option<Box<(&'static str, String)>>,
 }
@@ -75,8 +75,8 @@ impl Fault {
             message: message.into(),
             retry_after: None,
             allow: None,
-            late: None,
-            refused_token: false,
+            response_delay: None,
+            is_token_invalid: false,
             metadata: None,
         }
     }
@@ -148,7 +148,7 @@ impl Fault {
         if let Some((key, value)) = self.metadata.as_deref() {
             metadata.insert((*key).to_owned(), value.clone());
         }
-        details.set_error_info(row.word, ERROR_DOMAIN, metadata);
+        details.set_error_info(row.label, ERROR_DOMAIN, metadata);
         if let Some(delay) = self.retry_after {
             details.set_retry_info(Some(delay));
         }
@@ -169,13 +169,13 @@ impl Fault {
     /// The header that lets other nodes classify a response with `code`, if the code is not enough.
     fn mark_header(&self, code: Code) -> Option<HeaderName> {
         let row = self.reason.row();
-        if row.retry == Retry::Elsewhere && row.source != Source::Caller {
+        if row.retry == Retry::Elsewhere && row.source != FaultSource::Caller {
             return Some(UNPROCESSED);
         }
         if self.reason == Reason::ProviderLost && !self.has_metadata(PLANNED) {
             return Some(LOST);
         }
-        if row.source == Source::Caller
+        if row.source == FaultSource::Caller
             && CallOutcome::of_status(code).class().failed
             && !self.has_metadata(OVERSIZED)
         {
@@ -190,7 +190,7 @@ impl Fault {
         if self.reason != Reason::Unauthenticated {
             return None;
         }
-        if !self.refused_token {
+        if !self.is_token_invalid {
             return Some(BARE.to_owned());
         }
         Some(format!("{BARE}, error=\"invalid_token\", error_description=\"{}\"", self.message))
@@ -214,7 +214,7 @@ impl Fault {
             "title": row.http.canonical_reason().unwrap_or("error"),
             "status": row.http.as_u16(),
             "detail": self.message,
-            "reason": row.word,
+            "reason": row.label,
         });
         if let Some((key, value)) = self.metadata.as_deref() {
             problem[*key] = json!(value);
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn both_protocols_carry_the_challenge_and_the_coordinators() {
         let mut fault = Fault::new(Reason::Unauthenticated, "the access token has expired");
-        fault.refused_token = true;
+        fault.is_token_invalid = true;
         let challenge = "Bearer realm=\"p2p\", error=\"invalid_token\", \
                          error_description=\"the access token has expired\"";
         assert_eq!(fault.to_status().metadata().get("www-authenticate").expect("a challenge"), challenge);

@@ -5,7 +5,7 @@ use tonic::Code;
 
 /// Who is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum FaultSource {
     /// The caller: retrying the same call is pointless.
     Caller,
     /// This node.
@@ -84,21 +84,27 @@ pub enum Reason {
 
 /// What a reason means in both protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct ReasonRow {
     /// Upper-case reason in `google.rpc.ErrorInfo` and in HTTP problem documents.
-    pub word: &'static str,
+    pub label: &'static str,
     /// gRPC status.
     pub code: Code,
     /// HTTP status.
     pub http: StatusCode,
     /// Who is at fault.
-    pub source: Source,
+    pub source: FaultSource,
     /// Whether a retry may help.
     pub retry: Retry,
 }
 
-const fn row(word: &'static str, code: Code, http: StatusCode, source: Source, retry: Retry) -> Row {
-    Row { word, code, http, source, retry }
+const fn row(
+    label: &'static str,
+    code: Code,
+    http: StatusCode,
+    source: FaultSource,
+    retry: Retry,
+) -> ReasonRow {
+    ReasonRow { label, code, http, source, retry }
 }
 
 impl Reason {
@@ -133,8 +139,8 @@ impl Reason {
     ];
 
     /// The reason's row in the table.
-    pub const fn row(self) -> Row {
-        use Source::{Caller, Provider, Us};
+    pub const fn row(self) -> ReasonRow {
+        use FaultSource::{Caller, Provider, Us};
         match self {
             Self::Unknown => {
                 row("UNKNOWN_METHOD", Code::Unimplemented, StatusCode::NOT_FOUND, Caller, Retry::No)

@@ -73,7 +73,7 @@ impl Budget {
     }
 
     /// The bytes that wait for their readers.
-    pub fn held(&self) -> usize {
+    pub fn buffered(&self) -> usize {
         self.buffered.load(Relaxed)
     }
 
@@ -101,7 +101,7 @@ impl Budget {
 
     /// Whether `bytes` of optional buffering would leave at most a quarter of the budget in use.
     pub(crate) fn has_capacity_for(&self, bytes: usize) -> bool {
-        self.held().saturating_add(bytes) <= self.size() / 4
+        self.buffered().saturating_add(bytes) <= self.size() / 4
     }
 
     /// The most to read from an HTTP/1 socket at once. That protocol has no windows, and a stalled body holds several reads.
@@ -117,7 +117,7 @@ impl Budget {
     /// Adjusts the window limit to the buffered bytes, and wakes all connections if it falls.
     fn update_window_limit(&self) {
         let size = self.size();
-        let buffered = self.held();
+        let buffered = self.buffered();
         let before = self.window_limit();
         let limit = window_limit(size, buffered);
         if limit < before {
@@ -154,7 +154,7 @@ impl Charge {
     pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
         let grows = bytes > self.bytes;
         self.set(bytes);
-        !grows || self.budget.held() <= self.budget.size()
+        !grows || self.budget.buffered() <= self.budget.size()
     }
 
     /// Changes the charge to `bytes`.

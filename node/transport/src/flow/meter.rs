@@ -8,7 +8,7 @@ use crate::{
         flag::{ACK, END_HEADERS},
         kind::*,
     },
-    tap::Reading,
+    tap::ReadHook,
 };
 use p2p_types::lock;
 use std::{
@@ -185,7 +185,7 @@ pub(super) struct Reader {
 #[derive(Debug)]
 pub struct Metered(pub(super) Arc<Shared>);
 
-impl Reading for Metered {
+impl ReadHook for Metered {
     fn poll_read<S: AsyncRead>(
         &mut self,
         mut stream: Pin<&mut S>,

@@ -34,7 +34,7 @@ pub use receive::{MERGED_BELOW, RecvBody};
 pub use send::BodySender;
 
 use crate::{
-    head::HEAD_TAKEN,
+    head::HEADER_LIST_MAX,
     settings,
     settings::{Inbound, KeepAlive, Outbound},
     tap::Tap,
@@ -207,7 +207,7 @@ impl FlowControl {
             inboxes: Mutex::default(),
             buffered: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
-            header_limit: AtomicUsize::new(HEAD_TAKEN as usize),
+            header_limit: AtomicUsize::new(HEADER_LIST_MAX as usize),
             resets: Mutex::default(),
             going_away: OnceLock::new(),
             ended: AtomicBool::new(false),

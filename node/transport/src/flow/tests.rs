@@ -125,7 +125,7 @@ async fn a_large_request_takes_one_round_trip_and_a_long_stream_grows_its_window
         assert_eq!(length(server.accept().await.0).await, megabytes << 20);
         assert!(round_trips(since) <= most, "{megabytes} MiB took {:?}", since.elapsed());
     }
-    assert_eq!(server.budget.held(), 0);
+    assert_eq!(server.budget.buffered(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,7 +171,7 @@ async fn a_thousand_stalled_streams_stay_within_the_budget_and_hold_up_no_other(
         let uploads: Vec<_> = (0..1000).map(|_| upload(&client, [megabyte.clone()])).collect();
         sleep(SETTLED).await;
         let stalled: Vec<_> = std::iter::from_fn(|| server.requests.try_recv().ok()).collect();
-        let buffered = server.budget.held();
+        let buffered = server.budget.buffered();
         assert!(stalled.len() == 1000 && (BUDGET / 4..=BUDGET).contains(&buffered), "{buffered}");
 
         let _other = upload(&client, [zeros(100_000)]);
@@ -179,7 +179,7 @@ async fn a_thousand_stalled_streams_stay_within_the_budget_and_hold_up_no_other(
         let mut stalled = stalled.into_iter();
         assert_eq!(length(stalled.next().unwrap().0).await, 1 << 20, "one that resumes has lost nothing");
         drop((stalled, uploads));
-        assert_eq!((server.budget.held(), server.budget.window_limit()), (0, 8 << 20));
+        assert_eq!((server.budget.buffered(), server.budget.window_limit()), (0, 8 << 20));
     }
 }
 
@@ -190,7 +190,7 @@ async fn tiny_frames_for_a_paused_reader_are_merged_and_slow_their_sender() {
     let _stream = upload(&client, sent.chunks(7).map(Bytes::copy_from_slice));
     let (mut body, _responder) = server.accept().await;
     sleep(SETTLED).await;
-    assert!(server.budget.held().abs_diff(WINDOW_BASE as usize) < 10_000, "{}", server.budget.held());
+    assert!(server.budget.buffered().abs_diff(WINDOW_BASE as usize) < 10_000, "{}", server.budget.buffered());
     let (mut received, mut frames) = (Vec::new(), 0);
     while received.len() < 200_000 {
         received.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());

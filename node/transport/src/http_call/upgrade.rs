@@ -1,6 +1,6 @@
 //! After a 101, the call carries the bytes of both connections as the call of a TCP service does.
 
-use crate::tcp::{self, Broken, CallerEnd};
+use crate::tcp::{self, CallerEnd, ConnectionError};
 use bytes::Bytes;
 use http::{HeaderMap, Response, response::Parts};
 use http_body::Body as HttpBody;
@@ -52,7 +52,7 @@ impl ClientUpgrade {
         self,
         mut response: B,
         overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), ConnectionError> {
         let connection = self.connection.await.map_err(io::Error::other)?;
         self.end.carry_halves(tokio::io::split(TokioIo::new(connection)), &mut response, overdue).await
     }

@@ -1,7 +1,7 @@
 //! The caller's end of a call that carries a TCP connection. It has the client's socket.
 
 use super::{
-    Broken, IsConnection, SilentEnd, Socket, early_end,
+    ConnectionError, IsConnection, SilentEnd, Socket, early_end,
     parked::{Detachable, ParkId, Parked},
     pump::{Driver, Link},
     watch_socket,
@@ -61,7 +61,7 @@ impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
         (reader, writer): (R, impl AsyncWrite + Unpin),
         response: &mut B,
         overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), ConnectionError> {
         self.start_sending(Mode::Plain, reader);
         self.driver.run(Side::Caller, response, writer, overdue).await.map(drop)
     }
@@ -98,7 +98,7 @@ impl CallerEnd {
         socket: &Socket,
         response: &mut B,
         overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-    ) -> Result<Option<(ParkId, Parked)>, Broken> {
+    ) -> Result<Option<(ParkId, Parked)>, ConnectionError> {
         let id = tokio::select! {
             biased;
             ended = self.driver.run(Side::Caller, response, socket.clone(), overdue) => ended?,
@@ -117,7 +117,7 @@ impl CallerEnd {
 /// # Errors
 ///
 /// The status with which the call was refused.
-pub fn check_accepted(headers: &HeaderMap) -> Result<(), Broken> {
+pub fn check_accepted(headers: &HeaderMap) -> Result<(), ConnectionError> {
     if headers.contains_key(Status::GRPC_STATUS) { Err(early_end(Some(headers))) } else { Ok(()) }
 }
 
@@ -132,7 +132,7 @@ pub async fn call<B, F>(
     ends: (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Unpin),
     send: impl FnOnce(Request<Body>) -> F,
     overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-) -> Result<(), Broken>
+) -> Result<(), ConnectionError>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
     F: Future<Output = Result<Response<B>, Status>>,
@@ -153,7 +153,7 @@ pub async fn forward<B, F>(
     socket: &Socket,
     send: impl FnOnce(Request<Body>) -> F,
     overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-) -> Result<(), Broken>
+) -> Result<(), ConnectionError>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
     F: Future<Output = Result<Response<B>, Status>>,

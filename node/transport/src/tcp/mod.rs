@@ -62,7 +62,7 @@ pub struct IsConnection;
 
 /// Why a connection did not end cleanly.
 #[derive(Debug, thiserror::Error)]
-pub enum Broken {
+pub enum ConnectionError {
     /// The call was refused, or has failed.
     #[error("{}", .0.message())]
     Call(Status),
@@ -71,24 +71,24 @@ pub enum Broken {
     Write(#[from] io::Error),
 }
 
-impl From<Status> for Broken {
+impl From<Status> for ConnectionError {
     fn from(status: Status) -> Self {
         Self::Call(status)
     }
 }
 
-impl Broken {
+impl ConnectionError {
     /// Whether the client or the server has reset the connection. Many do that in ordinary use.
-    pub fn is_by_a_program(&self) -> bool {
+    pub fn is_caused_by_program(&self) -> bool {
         match self {
-            Self::Call(status) => is_end_by_a_program(status.code()),
+            Self::Call(status) => is_program_close(status.code()),
             Self::Write(_) => true,
         }
     }
 }
 
 /// Whether the call of a connection ends with `code` if one of its programs closes or resets it.
-pub fn is_end_by_a_program(code: Code) -> bool {
+pub fn is_program_close(code: Code) -> bool {
     [Code::Ok, Code::Aborted, Code::Cancelled].contains(&code)
 }
 
@@ -107,17 +107,17 @@ fn reset() -> Status {
 }
 
 /// The error with which `trailers` end a call too early.
-fn early_end(trailers: Option<&http::HeaderMap>) -> Broken {
+fn early_end(trailers: Option<&http::HeaderMap>) -> ConnectionError {
     match trailers.and_then(status::read) {
-        Some(status) if status.code() != Code::Ok => Broken::Call(status),
-        Some(_) | None => Broken::Call(reset()),
+        Some(status) if status.code() != Code::Ok => ConnectionError::Call(status),
+        Some(_) | None => ConnectionError::Call(reset()),
     }
 }
 
 /// Reads the status that follows the empty message.
 pub(crate) async fn final_status(
     mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin,
-) -> Result<(), Broken> {
+) -> Result<(), ConnectionError> {
     let last = body.frame().await.transpose()?;
     pump::read_trailers(last.as_ref().and_then(Frame::trailers_ref)).map(drop)
 }

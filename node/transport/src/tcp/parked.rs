@@ -93,7 +93,7 @@ impl Resume {
     }
 
     /// Adds the offer or claim to the `headers` of a request.
-    pub fn ask(self, headers: &mut HeaderMap) {
+    pub fn add_to_request(self, headers: &mut HeaderMap) {
         let position = |position: Position| format!("{} {}", position.bytes, position.has_ended);
         let value = match self {
             Self::Offer => HeaderValue::from_static(OFFER),
@@ -128,7 +128,7 @@ impl Resume {
 pub(super) fn fuzz_header(bytes: &[u8]) {
     if let Some(resume) = str::from_utf8(bytes).ok().and_then(Resume::parse) {
         let mut headers = HeaderMap::new();
-        resume.ask(&mut headers);
+        resume.add_to_request(&mut headers);
         assert_eq!(Resume::take(&mut headers), Some(resume));
     }
 }

@@ -4,7 +4,7 @@
 //! other end's body, and writes.
 
 use super::{
-    Broken, early_end,
+    ConnectionError, early_end,
     messages::{Decoder, PREFIX, Piece, poll_read_message},
     parked::{ParkId, Parked},
     reset,
@@ -156,7 +156,7 @@ impl<R> Driver<R> {
         body: &mut B,
         writer: impl AsyncWrite + Unpin,
         mut overdue: impl FnMut(&mut B, &mut Context<'_>) -> Poll<HeaderMap>,
-    ) -> Result<Option<ParkId>, Broken> {
+    ) -> Result<Option<ParkId>, ConnectionError> {
         let mut input = Input { side, data: Bytes::new(), decoder: Decoder::default(), close: None };
         let mut output = Output { writer, needs_flush: false, error: None, stall: StallTimer::default() };
         let mut close_timer: Option<Pin<Box<Sleep>>> = None;
@@ -188,7 +188,7 @@ impl<R> Driver<R> {
         match (ending, output.error, input.close) {
             (Ending::Clean | Ending::Detached, _, Some(Ok(park_id))) => Ok(park_id),
             (Ending::Clean | Ending::Detached, _, Some(Err(_)) | None) => Ok(None),
-            (Ending::Reset, Some(write_error), _) => Err(Broken::Write(write_error)),
+            (Ending::Reset, Some(write_error), _) => Err(ConnectionError::Write(write_error)),
             (Ending::Reset, None, Some(Err(call_error))) => Err(call_error),
             (Ending::Reset, None, Some(Ok(_)) | None) => Err(reset().into()),
         }
@@ -255,7 +255,7 @@ struct Input {
     data: Bytes,
     decoder: Decoder,
     /// How the body has closed: with the id of a parked socket, cleanly, or with an error.
-    close: Option<Result<Option<ParkId>, Broken>>,
+    close: Option<Result<Option<ParkId>, ConnectionError>>,
 }
 
 impl Input {
@@ -287,7 +287,7 @@ impl Input {
     }
 
     /// Records how the body has closed, and returns the matching signal for the pump.
-    fn close_with(&mut self, close: Result<Option<ParkId>, Broken>) -> Piece {
+    fn close_with(&mut self, close: Result<Option<ParkId>, ConnectionError>) -> Piece {
         Piece::Signal(Signal::Close(match self.close.insert(close) {
             Ok(None) => Ending::Clean,
             Ok(Some(_)) => Ending::Detached,
@@ -297,7 +297,7 @@ impl Input {
 }
 
 /// Checks the status of a response, and finds the id of a parked socket beside it.
-pub(super) fn read_trailers(trailers: Option<&HeaderMap>) -> Result<Option<ParkId>, Broken> {
+pub(super) fn read_trailers(trailers: Option<&HeaderMap>) -> Result<Option<ParkId>, ConnectionError> {
     match trailers.and_then(status::read) {
         Some(status) if status.code() == Code::Ok => Ok(trailers.and_then(ParkId::of_trailers)),
         Some(_) | None => Err(early_end(trailers)),

@@ -1,6 +1,6 @@
 //! Who may call what, as a node's authorization decides it.
 
-use super::{Draft, argument, listed, workload_entry};
+use super::{Draft, comma_separated, shell_argument, workload_entry};
 use p2p_policy::{Allow, Decision, NameGlob, Policy, Rule, Workload, as_caller};
 use p2p_types::{ClusterId, Protocol, Role, SpiffeId, scope::MethodGlob};
 use std::collections::BTreeSet;
@@ -72,6 +72,15 @@ fn is_admitted_through_worker(policy: &Policy, caller: &Allow, path: &str) -> bo
 /// The workloads that the rules for `path` name.
 pub(super) fn named_workloads<'a>(policy: &'a Policy, path: &str) -> BTreeSet<&'a str> {
     policy.access.find_all(path).flat_map(|rule| &rule.allow).filter_map(Allow::workload).collect()
+}
+
+/// A rule that lists `admin`, `node` or `token`, and has `*` in its `via`.
+#[derive(Debug)]
+pub struct WideRule {
+    /// What the rule admits.
+    pub description: String,
+    /// The command that narrows the rule.
+    pub command: String,
 }
 
 impl Draft {
@@ -183,15 +192,16 @@ impl Draft {
     }
 
     /// Warnings of the wide rules that `policy allow` of 0.3.0 wrote for any of `methods`.
-    pub fn wide_rules(&self, methods: &MethodGlob) -> Vec<String> {
+    pub fn wide_rule_warnings(&self, methods: &MethodGlob) -> Vec<String> {
         let rules = self.find_wide_rules(methods).into_iter();
-        rules.map(|(description, command)| format!("{description}; to narrow it: {command}")).collect()
+        rules
+            .map(|WideRule { description, command }| format!("{description}; to narrow it: {command}"))
+            .collect()
     }
 
-    /// [`Self::wide_rules`] as pairs: what the rule does, and the command that narrows it. A rule is wide if it lists `admin`,
-    /// `node` or `token`, and has `*` in its `via`.
-    pub fn find_wide_rules(&self, methods: &MethodGlob) -> Vec<(String, String)> {
-        let mut warnings = Vec::new();
+    /// The wide rules for any of `methods`.
+    pub fn find_wide_rules(&self, methods: &MethodGlob) -> Vec<WideRule> {
+        let mut wide_rules = Vec::new();
         for (rule, globs) in self.policy.access.entries().iter().zip(&self.methods) {
             let kinds: Vec<_> = [Allow::Admin, Allow::Node, Allow::Token]
                 .into_iter()
@@ -202,15 +212,15 @@ impl Draft {
                 continue;
             }
             let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();
-            warnings.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
+            wide_rules.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
                 let description = format!(
                     "line {}: {glob} admits every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
                      wrote it",
-                    rule.line, listed(&kinds)
+                    rule.line, comma_separated(&kinds)
                 );
-                (description, format!("p2pctl policy disallow {}{flags}", argument(glob)))
+                WideRule { description, command: format!("p2pctl policy disallow {}{flags}", shell_argument(glob)) }
             }));
         }
-        warnings
+        wide_rules
     }
 }

@@ -3,8 +3,8 @@
 use super::{
     Draft, Methods,
     admitted::{decide, named_workloads},
-    argument,
     rules::new_rule,
+    shell_argument,
 };
 use anyhow::{Result, ensure};
 use p2p_policy::{Allow, Policy, as_caller};
@@ -66,12 +66,12 @@ impl Draft {
             if has_rule_without(&self.policy, &glob, caller) {
                 self.warnings.push(format!(
                     "{glob} keeps its stricter rule; to open it, too: p2pctl policy allow {} {flag}",
-                    argument(&glob)
+                    shell_argument(&glob)
                 ));
             } else if !is_named(&glob, methods) && has_rule_without(before, &glob, caller) {
                 self.warnings.push(format!(
                     "this also opens {glob}, which has a rule of its own; to close it: p2pctl policy disallow {} {flag}",
-                    argument(&glob)
+                    shell_argument(&glob)
                 ));
             }
         }
@@ -119,7 +119,7 @@ impl Draft {
                 let is_correct = if tested_caller == *caller {
                     let must_be_admitted = was_admitted || path == methods.path();
                     is_admitted || !must_be_admitted
-                } else if as_caller(&tested_caller, &cluster, |candidate| candidate.is(caller)) {
+                } else if as_caller(&tested_caller, &cluster, |candidate| candidate.is_among(caller)) {
                     // An entry such as `token` stands for many callers, who may gain but not lose.
                     is_admitted || !was_admitted
                 } else {

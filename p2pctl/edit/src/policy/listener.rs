@@ -1,6 +1,6 @@
 //! The listeners of a workload's nodes.
 
-use super::{Draft, listed, strings, workload::uncovered};
+use super::{Draft, comma_separated, strings, workload::uncovered};
 use anyhow::{Context as _, Result, bail};
 use p2p_policy::{NameGlob, PolicyListener};
 use p2p_types::{NodeId, Protocol, advice::quoted, host_name, scope::MethodGlob};
@@ -23,7 +23,7 @@ impl Draft {
         if let Some(other) = existing.iter().find(is_conflicting) {
             bail!(
                 "on {}, the policy already has the listener {} ({}); choose another port",
-                listed(&other.nodes),
+                comma_separated(&other.nodes),
                 other.described(),
                 other.protocol.as_str()
             );

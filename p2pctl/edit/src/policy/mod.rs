@@ -20,7 +20,7 @@ mod rules;
 mod tests;
 mod workload;
 
-pub use admitted::{Admission, Methods};
+pub use admitted::{Admission, Methods, WideRule};
 pub use workload::Declaration;
 
 use crate::yaml::{mapping, rewrite, without};
@@ -131,7 +131,7 @@ impl Draft {
 }
 
 /// `methods` as an argument of `p2pctl policy`, quoted for a shell.
-pub fn argument(methods: &MethodGlob) -> String {
+pub fn shell_argument(methods: &MethodGlob) -> String {
     let text = methods.to_string();
     let text = text.trim_end_matches("/*");
     if text.contains('*') { format!("'{text}'") } else { text.to_owned() }
@@ -143,7 +143,7 @@ pub fn workload_entry(name: &p2p_types::NodeId) -> Allow {
 }
 
 /// `items`, separated by commas.
-pub fn listed(items: impl IntoIterator<Item: ToString>) -> String {
+pub fn comma_separated(items: impl IntoIterator<Item: ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 

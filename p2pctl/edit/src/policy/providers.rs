@@ -58,7 +58,7 @@ fn new_entry(service: &str, nodes: &[NameGlob]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::listed;
+    use crate::policy::comma_separated;
 
     #[test]
     fn only_the_named_service_gains_the_nodes() {
@@ -78,7 +78,8 @@ mod tests {
             };
             let edited = provide(&text);
             let document = parse(&edited).unwrap();
-            let nodes_of = |service| document.policy.providers_of(service).map(|entry| listed(&entry.nodes));
+            let nodes_of =
+                |service| document.policy.providers_of(service).map(|entry| comma_separated(&entry.nodes));
             assert_eq!(nodes_of("db.orders").as_deref(), Some(of_orders), "{edited}");
             assert_eq!(nodes_of("db.users").as_deref(), of_users, "{edited}");
             assert!(edited.contains("# kept") && document.warnings(None).is_empty(), "{edited}");

@@ -273,7 +273,7 @@ fn without_a_default_only_coordinators_among_the_nodes_are_admitted() {
     let admitted = |default: &str| {
         let draft = Draft::new(&format!("{default}\n{WORKLOADS}")).unwrap();
         let admissions = draft.admissions(&methods("a.B/*"));
-        listed(admissions.iter().map(|admission| {
+        comma_separated(admissions.iter().map(|admission| {
             format!("{}{}", admission.caller, if admission.is_coordinators_only { "!" } else { "" })
         }))
     };
@@ -299,9 +299,12 @@ fn a_wide_rule_of_a_stored_policy_is_reported_until_it_is_narrowed() {
         "{methods: [db/*], allow: ['workload:shop', admin, node, token, 'others:default'], via: ['*']}";
     let mut draft = Draft::new(&format!("{WORKLOADS}access:\n  - {rule}\n")).unwrap();
     let all = methods("*").glob;
-    assert!(draft.wide_rules(&all)[0].ends_with("disallow db --caller admin --caller node --caller token"));
+    assert!(
+        draft.wide_rule_warnings(&all)[0]
+            .ends_with("disallow db --caller admin --caller node --caller token")
+    );
     draft.disallow(&all, &[Allow::Admin, Allow::Node, Allow::Token]).unwrap();
-    assert!(draft.wide_rules(&all).is_empty());
+    assert!(draft.wide_rule_warnings(&all).is_empty());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The declaration of a workload: its Unix user, its bridges and its nodes.
 
-use super::{Draft, argument, listed, strings, workload_entry};
-use crate::yaml::render::shown;
+use super::{Draft, comma_separated, shell_argument, strings, workload_entry};
+use crate::yaml::render::display;
 use anyhow::{Result, bail, ensure};
 use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, Workload};
 use p2p_types::{NodeId, scope::MethodGlob};
@@ -66,7 +66,7 @@ impl Draft {
         // YAML reads a name such as 7 as a number.
         let key = workloads
             .as_mapping()
-            .and_then(|mapping| mapping.keys().find(|key| shown(key) == name.as_str()).cloned());
+            .and_then(|mapping| mapping.keys().find(|key| display(key) == name.as_str()).cloned());
         let entry = &mut workloads[key.unwrap_or_else(|| name.as_str().into())];
         entry["nodes"] = strings(&workload.nodes);
         if let Some(interface) = interface {
@@ -87,7 +87,7 @@ impl Draft {
             bail!(
                 "user {} on {} is already a workload; use --workload {}",
                 other.user,
-                listed(&other.nodes),
+                comma_separated(&other.nodes),
                 other.name
             );
         }
@@ -95,8 +95,8 @@ impl Draft {
         if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
             bail!(
                 "interface {} on {} is already a workload; use --workload {}",
-                listed(&other.interface),
-                listed(&other.nodes),
+                comma_separated(&other.interface),
+                comma_separated(&other.nodes),
                 other.name
             );
         }
@@ -187,15 +187,20 @@ impl Draft {
             affected_callers.push(format!("on {nodes}, workload {}", existing.name));
         }
         if existing.user != updated.user && !existing.user.is_empty() {
-            affected_callers.push(format!("on {}, the user {}", listed(&existing.nodes), existing.user));
+            affected_callers.push(format!(
+                "on {}, the user {}",
+                comma_separated(&existing.nodes),
+                existing.user
+            ));
         }
         if let Some(interface) = &existing.interface
             && existing.interface != updated.interface
         {
-            affected_callers.push(format!("on {}, the interface {interface}", listed(&existing.nodes)));
+            affected_callers
+                .push(format!("on {}, the interface {interface}", comma_separated(&existing.nodes)));
         }
         for callers in affected_callers {
-            self.warnings.push(format!("{callers} loses access to {}", listed(&services)));
+            self.warnings.push(format!("{callers} loses access to {}", comma_separated(&services)));
         }
     }
 
@@ -204,7 +209,7 @@ impl Draft {
     fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
         let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
-        let gains = listed(others);
+        let gains = comma_separated(others);
         if !gains.is_empty() {
             self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
         }
@@ -220,7 +225,7 @@ impl Draft {
             )),
             "root" | "0" => {
                 let is_everywhere = workload.nodes.iter().any(|nodes| nodes.to_string() == "*");
-                let nodes = if is_everywhere { "every node".to_owned() } else { listed(&workload.nodes) };
+                let nodes = if is_everywhere { "every node".to_owned() } else { comma_separated(&workload.nodes) };
                 self.warnings.push(format!(
                     "on {nodes}, root now calls your services only as workload {name}, and no longer as the node or an admin"
                 ));

@@ -78,7 +78,7 @@ pub(super) fn block(value: &Value) -> Option<Vec<String>> {
 }
 
 /// Renders `value` for people: strings have no quotes.
-pub fn shown(value: &Value) -> String {
+pub fn display(value: &Value) -> String {
     value.as_str().map_or_else(|| line(value, Quotes::Needed), str::to_owned)
 }
 

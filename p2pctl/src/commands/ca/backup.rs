@@ -7,12 +7,12 @@ use super::{
 };
 use crate::{
     error::{Exit, Failure, Outcome},
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use clap::Args;
 use p2p_identity::{
     UnixTime,
-    backup::{Contents, pin},
+    backup::{BackupContents, pin},
 };
 use serde::Serialize;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
     let files = args.files.locate();
     let cert = files.cert();
     let key = files.key();
-    let contents = Contents::of(&cert, &key, UnixTime::now()).map_err(failure)?;
+    let contents = BackupContents::of(&cert, &key, UnixTime::now()).map_err(failure)?;
     if args.out.symlink_metadata().is_ok() {
         return Err(Failure::other(format!("{} exists and is not overwritten", args.out.display())));
     }
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &BackupArgs, output: &Output) -> Outcome {
     let bytes = contents.to_bytes();
     let sealing = spawn_blocking(move || sealed::seal(&bytes, &passphrase));
     let encrypted =
-        waiting("encrypting", sealing).await.map_err(|error| Failure::other(error.to_string()))??;
+        with_progress("encrypting", sealing).await.map_err(|error| Failure::other(error.to_string()))??;
     contents.save(encrypted, &args.out, &key).map_err(failure)?;
     let ca = contents.ca().map_err(failure)?;
     output.note(&format!(

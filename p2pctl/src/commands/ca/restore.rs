@@ -8,10 +8,10 @@ use super::{
 use crate::{
     context::CERTIFICATES,
     error::{Exit, Failure, Outcome},
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use clap::Args;
-use p2p_identity::backup::{Contents, check_free};
+use p2p_identity::backup::{BackupContents, check_free};
 use serde::Serialize;
 use std::{
     fs::File,
@@ -65,9 +65,10 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     };
     let decryption = spawn_blocking(move || sealed::open(&encrypted, &passphrase));
     let decrypted =
-        waiting("decrypting", decryption).await.map_err(|error| Failure::other(error.to_string()))?;
+        with_progress("decrypting", decryption).await.map_err(|error| Failure::other(error.to_string()))?;
     let bytes = decrypted.map_err(|error| with_file_name(&args.file, error))?;
-    let contents = Contents::parse(&bytes).map_err(|error| with_file_name(&args.file, failure(error)))?;
+    let contents =
+        BackupContents::parse(&bytes).map_err(|error| with_file_name(&args.file, failure(error)))?;
     let ca = contents.ca().map_err(failure)?;
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;

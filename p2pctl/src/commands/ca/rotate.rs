@@ -4,7 +4,7 @@ use crate::{
     error::{Exit, Failure, Outcome},
     output::{
         Output, confirm,
-        progress::waiting_since,
+        progress::with_progress_since,
         table::{Cell, Table, Tone},
     },
     session::Session,
@@ -88,7 +88,7 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
             }
             last_line = line;
         }
-        waiting_since(started, &awaited_count(&status), sleep(POLL_INTERVAL)).await;
+        with_progress_since(started, &awaited_count(&status), sleep(POLL_INTERVAL)).await;
     }
 }
 

@@ -177,7 +177,7 @@ fn save_context(context: Context, output: &Output) {
             crate::output::quoted(&context.name)
         ));
     } else {
-        context.remember(output);
+        context.save_with_note(output);
     }
 }
 

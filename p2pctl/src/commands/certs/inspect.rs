@@ -56,7 +56,7 @@ fn table(items: &[CertificateItem], detail: Detail) -> Table {
     if detail == Detail::Wide {
         header.extend(["ISSUER", "SERVICES", "KEY", "VALID FROM", "SERIAL", "SHA256"]);
     }
-    let mut table = Table::new(&header).yielding(&["EXPIRES"]);
+    let mut table = Table::new(&header).with_optional_columns(&["EXPIRES"]);
     for CertificateItem { file, info } in items {
         let mut row: Vec<Cell> = vec![
             file.display().to_string().into(),

@@ -11,11 +11,11 @@ pub(super) fn time(evidence: &Evidence) -> String {
 
 /// `alive -> suspect`, or only the state if it did not change; padded to `width`.
 pub(super) fn change(evidence: &Evidence, width: usize) -> Cell {
-    Cell::new(format!("{:<width$}", change_word(evidence)), tone(evidence.to()))
+    Cell::new(format!("{:<width$}", change_label(evidence)), tone(evidence.to()))
 }
 
 /// `alive -> suspect`, or only the state if it did not change.
-pub(crate) fn change_word(evidence: &Evidence) -> String {
+pub(crate) fn change_label(evidence: &Evidence) -> String {
     let from = evidence.from();
     let to = evidence.to();
     match from {

@@ -74,7 +74,7 @@ fn table(nodes: &[NodeInfo], detail: Detail, now: i64) -> Table {
     if detail == Detail::Wide {
         header.extend(["ZONE", "LABELS", "EPOCH", "VERSION", "CERT EXPIRES", "MAY PROVIDE", "EPHEMERAL"]);
     }
-    let mut table = Table::new(&header).yielding(&["RTT", "LAST CHANGE", "ROLE"]);
+    let mut table = Table::new(&header).with_optional_columns(&["RTT", "LAST CHANGE", "ROLE"]);
     for node in nodes {
         let mut row: Vec<Cell> = vec![
             node.node_id.as_str().into(),

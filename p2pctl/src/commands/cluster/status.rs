@@ -126,7 +126,7 @@ fn table(report: &Report) -> Table {
             lines.row(vec!["finding".into(), Cell::new(finding.summary.as_str(), Tone::Warn)]);
         }
     }
-    if let Some(gap) = stats::gap(*missing_members) {
+    if let Some(gap) = stats::describe_missing(*missing_members) {
         lines.row(vec!["missing".into(), gap.into()]);
     }
     if let Some(reason) = not_examined {

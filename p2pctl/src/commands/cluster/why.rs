@@ -87,7 +87,7 @@ fn text(explanation: &WhyResponse, output: &Output, now: i64) -> String {
         };
         return format!("{summary}{reason}\n");
     }
-    let mut table = Table::new(&["TIME", "AGO", "STATE", "WHY"]).yielding(&["TIME"]);
+    let mut table = Table::new(&["TIME", "AGO", "STATE", "WHY"]).with_optional_columns(&["TIME"]);
     for evidence in &explanation.evidence {
         table.row(vec![
             time(evidence).into(),

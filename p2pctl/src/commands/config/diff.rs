@@ -53,9 +53,12 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
     output.list("ConfigDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "DEFAULT"]);
         for difference in &differences {
-            let default =
-                if difference.default.is_null() { String::new() } else { render::shown(&difference.default) };
-            table.row(vec![difference.key.into(), render::shown(&difference.value).into(), default.into()]);
+            let default = if difference.default.is_null() {
+                String::new()
+            } else {
+                render::display(&difference.default)
+            };
+            table.row(vec![difference.key.into(), render::display(&difference.value).into(), default.into()]);
         }
         table
     })?;
@@ -92,6 +95,6 @@ fn is_same_duration(key: &Key, value: &Value, default: &Value) -> bool {
     if !default.is_string() || !key.is_duration() {
         return false;
     }
-    let duration = |value: &Value| -> Option<Duration> { parse_duration(&render::shown(value)).ok() };
+    let duration = |value: &Value| -> Option<Duration> { parse_duration(&render::display(value)).ok() };
     duration(value).is_some() && duration(value) == duration(default)
 }

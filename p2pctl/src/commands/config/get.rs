@@ -61,7 +61,7 @@ pub(super) fn run(args: &GetArgs, output: &Output) -> Outcome {
     match requested_key {
         Some(key) => output.object("Setting", &setting(key), |_| {
             let value = setting(key).value;
-            if value.is_null() { "\n".to_owned() } else { render::shown(&value) + "\n" }
+            if value.is_null() { "\n".to_owned() } else { render::display(&value) + "\n" }
         })?,
         None => {
             // Only the list is redacted, because scripts edit the value of a single key and write it back.
@@ -71,7 +71,7 @@ pub(super) fn run(args: &GetArgs, output: &Output) -> Outcome {
             output.list("SettingList", &settings, |_| {
                 let mut table = Table::new(&["KEY", "VALUE"]);
                 for setting in &settings {
-                    table.row(vec![setting.key.into(), render::shown(&setting.value).into()]);
+                    table.row(vec![setting.key.into(), render::display(&setting.value).into()]);
                 }
                 table
             })?;

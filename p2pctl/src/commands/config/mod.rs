@@ -30,7 +30,7 @@ mod unset;
 mod validate;
 
 use p2pctl_edit::yaml::{self as edit, render};
-pub(crate) use render::shown;
+pub(crate) use render::display;
 pub(crate) use set::update;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use crate::{
     error::{Exit, Failure, Outcome},
-    output::{Output, printable, progress::waiting},
+    output::{Output, printable, progress::with_progress},
     session::Session,
 };
 use clap::Args;
@@ -62,7 +62,7 @@ pub(super) async fn run(args: &ReloadArgs, session: &Session<'_>, output: &Outpu
 pub(super) async fn request(session: &Session<'_>, dry_run: bool) -> Result<Reload, Failure> {
     let connection = session.connect().await?;
     let reload = connection.reload(dry_run);
-    let response = waiting("the node reads its configuration", reload)
+    let response = with_progress("the node reads its configuration", reload)
         .await
         .map_err(|error| session.call_failure(&error))?;
     Ok(Reload::new(response, dry_run))

@@ -37,7 +37,7 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
         .iter()
         .find(|difference| difference.key == "node_id" && difference.given_by == GivenBy::File.as_str());
     if !is_file_of_node && let Some(name) = other_name {
-        let running = render::shown(&name.running);
+        let running = render::display(&name.running);
         let endpoint = session.endpoint();
         return Err(Failure::usage(format!(
             "{} is for {}, but the node at {endpoint} is {running}",
@@ -49,7 +49,8 @@ pub(super) async fn diff(file: &ConfigFile, session: &Session<'_>, output: &Outp
     output.list("RunningDifferenceList", &differences, |_| {
         let mut table = Table::new(&["KEY", "FILE", "RUNNING", "WHY"]);
         for difference in &differences {
-            let display = |value: &Value| if value.is_null() { String::new() } else { render::shown(value) };
+            let display =
+                |value: &Value| if value.is_null() { String::new() } else { render::display(value) };
             let file = display(&difference.file);
             let running = display(&difference.running);
             table.row(vec![

@@ -390,12 +390,12 @@ pub(super) fn preflight(
 /// One line that says how the value of `key` has changed.
 fn describe_setting(key: &str, before: Option<&Value>, after: Option<&Value>, changed: bool) -> String {
     match (after, before) {
-        (Some(after), _) if !changed => format!("unchanged: {key} is {}\n", render::shown(after)),
+        (Some(after), _) if !changed => format!("unchanged: {key} is {}\n", render::display(after)),
         (Some(after), Some(before)) => {
-            format!("changed: {key} is {}, was {}\n", render::shown(after), render::shown(before))
+            format!("changed: {key} is {}, was {}\n", render::display(after), render::display(before))
         }
-        (Some(after), None) => format!("changed: {key} is {}, was not set\n", render::shown(after)),
-        (None, Some(before)) => format!("changed: {key} is not set, was {}\n", render::shown(before)),
+        (Some(after), None) => format!("changed: {key} is {}, was not set\n", render::display(after)),
+        (None, Some(before)) => format!("changed: {key} is not set, was {}\n", render::display(before)),
         (None, None) => format!("unchanged: {key} is not set\n"),
     }
 }

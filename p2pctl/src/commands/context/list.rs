@@ -32,7 +32,8 @@ pub(super) fn run(output: &Output) -> Outcome {
     let items = contexts.contexts.iter().map(|context| Item { current: is_current(context), context });
     let items: Vec<Item<'_>> = items.collect();
     output.list("ContextList", &items, |_| {
-        let mut table = Table::new(&["CURRENT", "NAME", "ENDPOINT", "CA", "CERT"]).yielding(&["CERT"]);
+        let mut table =
+            Table::new(&["CURRENT", "NAME", "ENDPOINT", "CA", "CERT"]).with_optional_columns(&["CERT"]);
         for Item { current, context } in &items {
             let path = |path: &Option<std::path::PathBuf>| {
                 path.as_ref().map(|path| path.display().to_string()).unwrap_or_default()

@@ -21,8 +21,8 @@ mod screen;
 use crate::{
     context::{self, Context},
     error::{Exit, Failure, Outcome},
-    output::{Output, progress::waiting},
-    signals::Stop,
+    output::{Output, progress::with_progress},
+    signals::StopSignals,
 };
 use clap::Args;
 use plan::Plan;
@@ -63,7 +63,7 @@ pub(crate) struct DevArgs {
 /// Runs the verb.
 pub(crate) async fn run(args: &DevArgs, output: &Output) -> Outcome {
     let started = Instant::now();
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignals::listen()?;
     let plan = Plan::new(&args.dir, args.workers, args.base_port)?;
     let _lock = files::lock(&plan.dir)?;
     process::check_ports(&plan)?;
@@ -72,12 +72,12 @@ pub(crate) async fn run(args: &DevArgs, output: &Output) -> Outcome {
     let mut children = Children::start(&plan)?;
     let outcome = tokio::select! {
         outcome = serve(args, &plan, &mut children, started, output) => outcome,
-        () = stop.asked() => Ok(Exit::Success),
+        () = stop.received() => Ok(Exit::Success),
     };
     if !args.once && outcome.is_ok() {
         output.note("Stopping all nodes. Press Ctrl-C again to kill them.");
     }
-    children.stop(stop.asked()).await;
+    children.stop(stop.received()).await;
     outcome
 }
 
@@ -96,11 +96,11 @@ async fn serve(
             (node, status) = children.exited() => Err(process::early_exit(plan, &node, &status)),
         }
     };
-    let (coordinator, call) = waiting("waiting until all nodes see each other", converged).await?;
+    let (coordinator, call) = with_progress("waiting until all nodes see each other", converged).await?;
     let endpoint = plan.coordinator().address.to_string();
     let context = Context::of_admin(context::DEV, Some(endpoint), &plan.certificate_dir());
     let is_current_context =
-        if args.once { None } else { context.and_then(|context| context.remember(output)) };
+        if args.once { None } else { context.and_then(|context| context.save_with_note(output)) };
     let screen = screen::Screen::new(plan, children, call, started.elapsed(), is_current_context);
     let needs_page_token = !args.once && !output.format().is_structured();
     let token = if needs_page_token { page::token(&coordinator, output).await } else { None };

@@ -3,7 +3,7 @@
 use super::DoctorArgs;
 use crate::{
     commands::services::stats,
-    output::{Output, printable, progress::waiting},
+    output::{Output, printable, progress::with_progress},
     session::Session,
 };
 use futures_util::{StreamExt as _, stream};
@@ -32,7 +32,7 @@ pub(super) async fn findings(
     now: i64,
 ) -> Vec<Finding> {
     let all_services = "";
-    let stats = waiting("asking for the statistics of calls", entry.stats(all_services)).await;
+    let stats = with_progress("asking for the statistics of calls", entry.stats(all_services)).await;
     let stats = match stats {
         Ok(stats) => stats,
         Err(error) => {
@@ -40,7 +40,7 @@ pub(super) async fn findings(
             Stats::default()
         }
     };
-    if let Some(gap) = stats::gap(stats.missing.len()) {
+    if let Some(gap) = stats::describe_missing(stats.missing.len()) {
         output.note(&format!("This report lacks {gap}."));
     }
     let mut findings = stats.findings;
@@ -50,7 +50,7 @@ pub(super) async fn findings(
              `p2pctl services list` and `p2pctl cluster nodes` show the state of all."
         ));
     }
-    match waiting("asking for leases", expiring_leases(entry, session, output, now)).await {
+    match with_progress("asking for leases", expiring_leases(entry, session, output, now)).await {
         Ok(expiring) => expiring.into_iter().for_each(|lease| leases::add(lease, &mut findings)),
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
@@ -59,14 +59,14 @@ pub(super) async fn findings(
     if let Some(within) = args.expires_within
         && session.global().token.is_none()
     {
-        match waiting("asking for join tokens", expiring_join_tokens(entry, within, now)).await {
+        match with_progress("asking for join tokens", expiring_join_tokens(entry, within, now)).await {
             Ok(expiring) => findings.extend(expiring),
             Err(error) => output.note(&format!("Join tokens were not examined: {error}")),
         }
     }
     findings.extend(versions::too_old(nodes));
     findings.extend(versions::mixed(nodes));
-    match waiting("asking for the policy", policy_findings(entry)).await {
+    match with_progress("asking for the policy", policy_findings(entry)).await {
         Ok(about_policy) => findings.extend(about_policy),
         Err(error) => output.note(&format!("The policy was not examined: {error}")),
     }
@@ -98,7 +98,7 @@ async fn expiring_leases(
         for finding in services
             .iter()
             .flat_map(|service| &service.upstreams)
-            .filter_map(|upstream| leases::ending(node, upstream, now))
+            .filter_map(|upstream| leases::expiring(node, upstream, now))
         {
             // A pattern is listed with each of its services.
             if !findings.contains(&finding) {
@@ -117,7 +117,7 @@ async fn expiring_join_tokens(
     now: i64,
 ) -> Result<Vec<Finding>, CallError> {
     match entry.list_join_tokens().await {
-        Ok(tokens) => Ok(join_tokens::ending(&tokens, within, now)),
+        Ok(tokens) => Ok(join_tokens::expiring(&tokens, within, now)),
         Err(error) if error.kind() == ErrorKind::Denied || error.detail("coordinators").is_some() => {
             Ok(Vec::new())
         }
@@ -146,5 +146,5 @@ fn wide_rules(draft: &Draft) -> Vec<Finding> {
         return Vec::new();
     }
     let rules = draft.find_wide_rules(&crate::commands::policy::methods::all());
-    rules.into_iter().map(|(what, command)| open_policy::wide_rule(what, &command)).collect()
+    rules.into_iter().map(|rule| open_policy::wide_rule(rule.description, &rule.command)).collect()
 }

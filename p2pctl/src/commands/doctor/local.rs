@@ -2,12 +2,12 @@
 
 use crate::{error::Failure, session::Session};
 use p2p_identity::{CertificateInfo, UnixTime};
-use p2p_node::diagnose::expiry::{CHECK, ends, is_long_lived, soon};
+use p2p_node::diagnose::expiry::{CHECK, describe_expiry, expires_within, is_long_lived};
 use p2p_proto::{Timestamp, v1::Finding};
 use std::{fs, ops::Range, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 /// By default, certificate files are reported at most this long before they expire: nobody renews them automatically.
-const FILES_WITHIN: Duration = Duration::from_secs(30 * 86_400);
+const FILE_NOTICE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// Reports the caller's private key if other users can read it.
 pub(super) fn readable_key(key: &Path) -> Option<Finding> {
@@ -30,7 +30,7 @@ pub(super) fn readable_key(key: &Path) -> Option<Finding> {
 /// certificate lives 30 days, and would otherwise always be reported.
 fn default_notice(start: &Timestamp, end: &Timestamp) -> Duration {
     let third = u64::try_from((end.seconds - start.seconds) / 3).unwrap_or(0);
-    FILES_WITHIN.min(Duration::from_secs(third))
+    FILE_NOTICE_MAX.min(Duration::from_secs(third))
 }
 
 /// Reports the files of --ca and --cert that expire `within` that time, or else within [`default_notice`].
@@ -59,13 +59,13 @@ pub(super) fn expiring_token(lifetime: &Range<i64>, within: Duration, now: i64) 
     let start = Timestamp { seconds: lifetime.start, nanos: 0 };
     let end = Timestamp { seconds: lifetime.end, nanos: 0 };
     let within = if is_long_lived(lifetime) { within } else { within.min(default_notice(&start, &end)) };
-    if !soon(&end, within, now) {
+    if !expires_within(&end, within, now) {
         return None;
     }
     Some(Finding {
         check: "token_expiry".into(),
         subject: "your token".to_owned(),
-        what: ends("it", &end, now),
+        what: describe_expiry("it", &end, now),
         why: "nodes reject an expired token, and it cannot renew itself".into(),
         fix: "let an admin issue a new one with `p2pctl token issue`; if a job renews it, find out why that has stopped"
             .to_owned(), ..Finding::default() })
@@ -80,7 +80,7 @@ fn expiring_certificate(
 ) -> Option<Finding> {
     let start: Timestamp = info.not_before.parse().ok()?;
     let end: Timestamp = info.not_after.parse().ok()?;
-    if !soon(&end, within.unwrap_or_else(|| default_notice(&start, &end)), now) {
+    if !expires_within(&end, within.unwrap_or_else(|| default_notice(&start, &end)), now) {
         return None;
     }
     let holder = match &info.spiffe_id {
@@ -99,7 +99,7 @@ fn expiring_certificate(
     Some(Finding {
         check: CHECK.into(),
         subject: path.display().to_string(),
-        what: ends(&format!("the certificate of {holder}"), &end, now),
+        what: describe_expiry(&format!("the certificate of {holder}"), &end, now),
         why: consequence.into(),
         fix,
         ..Finding::default()

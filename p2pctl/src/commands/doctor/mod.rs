@@ -19,7 +19,7 @@ use crate::{
     error::{Exit, Failure, Outcome},
     output::{
         Output,
-        progress::waiting,
+        progress::with_progress,
         table::{Cell, Table, Tone},
     },
     session::Session,
@@ -176,7 +176,7 @@ async fn examine_cluster(
     let nodes: Vec<NodeInfo> = session.response(entry.list_nodes()).await?;
     let mut findings = entry::findings(args, &entry, &nodes, session, output, now).await;
 
-    let survey = waiting("asking every node", survey::survey(session, &entry, &nodes)).await?;
+    let survey = with_progress("asking every node", survey::survey(session, &entry, &nodes)).await?;
     if let Some(mut findings) = isolation_findings(&survey) {
         // The entry may be cut off because it refuses all the others.
         findings.extend(survey.findings.into_iter().filter(versions::is_about_too_old));

@@ -4,8 +4,8 @@ use super::{rights::Owners, settings::Settings};
 use crate::error::Failure;
 use p2p_client::ConnectOptions;
 use p2p_identity::{
-    AdminRequest, BootstrapPolicy, Expected, IdentityError, IdentityFiles, NodeIdentity, San, UnixTime,
-    enrolled, ensure, inspect, issue_admin,
+    AdminRequest, BootstrapPolicy, ExpectedIdentity, IdentityError, IdentityFiles, NodeIdentity, San,
+    UnixTime, enrolled, ensure, inspect, issue_admin,
 };
 use p2p_types::{ClusterId, NodeId, SpiffeId};
 use std::{
@@ -29,10 +29,10 @@ const STAGING_DIRECTORY: &str = ".certs.new";
 /// An expired certificate is accepted, because the node renews it at start.
 pub(super) fn find(settings: &Settings, files: &IdentityFiles) -> Result<Option<NodeIdentity>, Failure> {
     let unusable = |error: IdentityError| Failure::other(error.to_string());
-    if !files.are_there().map_err(unusable)? {
+    if !files.has_certificate_and_key().map_err(unusable)? {
         return Ok(None);
     }
-    let expected = Expected::of(&settings.config);
+    let expected = ExpectedIdentity::of(&settings.config);
     match NodeIdentity::load(files, &expected, UnixTime::now()) {
         Err(error) if let Some(valid_time) = error.valid_at() => {
             NodeIdentity::load(files, &expected, valid_time).map(Some).map_err(unusable)

@@ -4,8 +4,8 @@
 //! name ─► address ─► TCP ─► TLS, with a chain to a root that the token pins ─► only then the request, with the secret
 //! ```
 
-use crate::{error::Failure, output::progress::waiting};
-use p2p_client::{CallError, ConnectError, ConnectOptions, Connection, Distrust, ErrorKind};
+use crate::{error::Failure, output::progress::with_progress};
+use p2p_client::{CallError, CertificateRejection, ConnectError, ConnectOptions, Connection, ErrorKind};
 use p2p_config::{SeedAddress, SeedHost};
 use p2p_identity::{EnrolledError, JoinToken, Joining, NodeIdentity, PinnedCoordinator, UnixTime};
 use p2p_proto::v1::{CheckJoinTokenRequest, NodeInfo};
@@ -27,7 +27,7 @@ impl Coordinator {
         let mut first_failure = None;
         for seed in &token.coordinators {
             let activity = format!("looking for the coordinator at {seed}");
-            match waiting(&activity, connect_to_seed(token, seed, step_timeout)).await {
+            match with_progress(&activity, connect_to_seed(token, seed, step_timeout)).await {
                 Ok(coordinator) => return Ok(coordinator),
                 Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
@@ -48,7 +48,7 @@ impl Coordinator {
         let key = joining.prepare(token).map_err(file_failure)?;
         let response = loop {
             let response = self.connection.enroll(joining.request(token, &key));
-            match waiting("waiting for the certificate", response).await {
+            match with_progress("waiting for the certificate", response).await {
                 // The coordinator cannot reach this host at the advertised address, so the request is repeated with the next
                 // address.
                 Err(error)
@@ -99,7 +99,7 @@ impl Coordinator {
 pub(super) struct CoordinatorError {
     pub(super) message: String,
     /// Why the TLS handshake has failed, if one side has distrusted the other.
-    pub(super) distrust: Option<Distrust>,
+    pub(super) distrust: Option<CertificateRejection>,
 }
 
 impl CoordinatorError {
@@ -143,7 +143,7 @@ pub(super) async fn check_accepted(
     for address in addresses {
         match members(address, identity, step_timeout).await {
             Ok(_) => return Ok(()),
-            Err(error) if error.distrust == Some(Distrust::Revoked) => return Err(error),
+            Err(error) if error.distrust == Some(CertificateRejection::Revoked) => return Err(error),
             Err(error) => first_failure = first_failure.or(Some(error)),
         }
     }

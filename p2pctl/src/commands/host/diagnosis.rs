@@ -19,7 +19,7 @@ use std::{
 };
 
 /// The message that replaces a connection error, if this host is set up and its node does not run.
-pub(crate) fn why_stopped() -> Option<String> {
+pub(crate) fn stopped_node_message() -> Option<String> {
     if !Path::new(CONFIG_FILE).exists() || NodeProcess::find(&InstallRoot::THIS_HOST).ok()?.is_some() {
         return None;
     }

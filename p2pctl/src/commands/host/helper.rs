@@ -9,7 +9,7 @@ use crate::{
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use p2p_node::host::{MESSAGE_MAX, Request, Response, TIMEOUT, hosts_file, hosts_file::Entry, syn_mark};
+use p2p_node::host::{MESSAGE_MAX, Request, Response, TIMEOUT, hosts_file, hosts_file::HostsEntry, syn_mark};
 use std::{
     fs,
     io::{self, Read as _, Write as _},
@@ -82,7 +82,7 @@ pub(super) fn undo(dry_run: bool) -> Result<bool, Failure> {
 }
 
 /// Makes `entries` the block of `/etc/hosts`. Returns whether that changes the file.
-fn write_names(entries: &[Entry], dry_run: bool) -> Result<bool> {
+fn write_names(entries: &[HostsEntry], dry_run: bool) -> Result<bool> {
     let write = || -> io::Result<bool> {
         // A minimal image may lack the file.
         if !Path::new(hosts_file::PATH).exists() {

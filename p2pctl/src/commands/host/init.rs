@@ -211,7 +211,7 @@ fn save_context(setup: &mut Setup<'_>, settings: &Settings, node: &NodeSummary) 
         return Ok(String::new());
     }
     // There is no context without a home directory, or on a coordinator that joined, which has no admin certificate.
-    let Some(is_current) = context.and_then(|context| context.remember(setup.steps.output())) else {
+    let Some(is_current) = context.and_then(|context| context.save_with_note(setup.steps.output())) else {
         return Ok(String::new());
     };
     setup.steps.record_change_if("context", is_change, name.as_str())?;

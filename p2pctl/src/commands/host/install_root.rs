@@ -5,7 +5,7 @@ pub(super) use crate::context::CERTIFICATES;
 use crate::{error::Failure, output::quoted_path};
 use p2p_config::Config;
 use p2p_identity::IdentityFiles;
-use p2p_node::app::preflight::{self, Context, PreflightResult};
+use p2p_node::app::preflight::{self, CheckContext, PreflightResult};
 use std::path::{Path, PathBuf};
 
 /// The configuration file.
@@ -103,7 +103,7 @@ pub(crate) fn preflight_of(
     let canonical = |path: &Path| path.canonicalize().ok();
     let is_of_this_host = canonical(path).is_some_and(|path| canonical(Path::new(CONFIG_FILE)) == Some(path));
     if !is_of_this_host {
-        return Ok(preflight::check(&config, previous.as_ref(), Context::Unknown));
+        return Ok(preflight::check(&config, previous.as_ref(), CheckContext::Unknown));
     }
     for config in previous.iter_mut().chain([&mut config]) {
         config.state_directory = STATE_DIRECTORY.into();
@@ -115,7 +115,7 @@ pub(crate) fn preflight_of(
     // Under sudo, the current directory may be one that this user cannot enter again, or use.
     let current = std::env::current_dir().ok().filter(|current| enter(current).is_ok());
     enter(Path::new(CONFIG_DIRECTORY))?;
-    let mut verdict = preflight::check(&config, previous.as_ref(), Context::Unit);
+    let mut verdict = preflight::check(&config, previous.as_ref(), CheckContext::Unit);
     let denied = super::diagnosis::denied_files(&config);
     verdict.prevents_start |= !denied.is_empty();
     if previous.is_some() {

@@ -18,7 +18,7 @@ use crate::{
     session::TokenSource,
 };
 use clap::Args;
-use p2p_client::Distrust;
+use p2p_client::CertificateRejection;
 use p2p_config::advertise;
 use p2p_identity::{IdentityFiles, JoinToken, Joining, NodeIdentity, San, UnixTime, files::node_sans};
 use p2p_persist::marks;
@@ -233,16 +233,16 @@ async fn check_key_is_current(
     };
     let reason = error.message;
     match error.distrust {
-        Some(Distrust::Revoked) => {
+        Some(CertificateRejection::Revoked) => {
             Err(Failure::denied(format!("{} was evicted or replaced: {reason}", own.name))
                 .hint_unchanged(&format!("Nothing was changed. {rejoin}")))
         }
-        Some(Distrust::OtherCa) => warn_and_continue(&format!(
+        Some(CertificateRejection::OtherCa) => warn_and_continue(&format!(
             "{reason}. Either that is another cluster, or this host has missed a rotation of the CA and must join \
              again. {rejoin}"
         )),
         // This includes an expired certificate, from which the node recovers by itself.
-        Some(Distrust::WrongName) | None => warn_and_continue(&reason),
+        Some(CertificateRejection::WrongName) | None => warn_and_continue(&reason),
     }
 }
 

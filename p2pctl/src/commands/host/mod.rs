@@ -44,7 +44,7 @@ mod settings;
 mod setup;
 mod steps;
 
-pub(crate) use diagnosis::why_stopped;
+pub(crate) use diagnosis::stopped_node_message;
 pub(crate) use install_root::preflight_of;
 
 use clap::Args;

@@ -1,6 +1,6 @@
 //! The flags of `init` and `join` that become settings of the node.
 
-use crate::commands::config::shown;
+use crate::commands::config::display;
 use clap::Args;
 use p2p_config::{AdvertiseAddress, Config, service::UpstreamTarget};
 use p2p_types::{NodeId, ServiceName};
@@ -148,7 +148,7 @@ impl NodeOptions {
         }
         if let Some(missing) = self.services.iter().find(|service| !service.is_in(config)) {
             let configured = format!("missing {} at {}", missing.name, missing.url);
-            let requested = format!("'{}'", shown(&self.added_to(services)));
+            let requested = format!("'{}'", display(&self.added_to(services)));
             return Some(FlagConflict::new("--service", "services", configured, requested));
         }
         None
@@ -219,7 +219,7 @@ mod tests {
         let file: Value = serde_yaml::from_str(file).expect("YAML");
         let options = options("--service e.F=http://127.0.0.1:3 --service a.B=http://127.0.0.1:1");
         assert_eq!(
-            shown(&options.added_to(&file)),
+            display(&options.added_to(&file)),
             "[{name: a.B, upstream: \"http://127.0.0.1:1\", health: tcp}, {name: c.D, upstream: \"http://h:2\"}, \
              {name: e.F, upstream: \"http://127.0.0.1:3\"}]"
         );

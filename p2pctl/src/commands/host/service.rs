@@ -4,7 +4,7 @@ use super::{
     install_root::{CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     rights::USER,
 };
-use crate::{error::Failure, files, output::progress::waiting};
+use crate::{error::Failure, files, output::progress::with_progress};
 use rustix::{
     io::Errno,
     process::{Pid, Signal},
@@ -150,7 +150,7 @@ pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
     require_success(systemctl(install_root, &["daemon-reload"]).await?, "read by systemd")?;
     // After several failed starts, systemd refuses more until they are reset. This fails harmlessly if there were none.
     systemctl(install_root, &["reset-failed", UNIT]).await?;
-    let started = waiting("starting the node", systemctl(install_root, &["start", UNIT])).await?;
+    let started = with_progress("starting the node", systemctl(install_root, &["start", UNIT])).await?;
     if started.status.success() {
         return Ok(());
     }
@@ -167,7 +167,7 @@ pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
 
 /// Stops the unit, which leaves the cluster first. systemd does not restart it.
 pub(super) async fn stop(install_root: &InstallRoot) -> Result<(), Failure> {
-    let output = waiting("leaving the cluster", systemctl(install_root, &["stop", UNIT])).await?;
+    let output = with_progress("leaving the cluster", systemctl(install_root, &["stop", UNIT])).await?;
     if output.status.code() == Some(NO_SUCH_UNIT) {
         return Ok(());
     }
@@ -253,7 +253,7 @@ impl NodeProcess {
             return Err(Failure::other(message).hint("Is it running in a container? Stop it there"));
         }
         signal(Signal::TERM).map_err(failed)?;
-        waiting("leaving the cluster", self.wait_for_lock_release()).await
+        with_progress("leaving the cluster", self.wait_for_lock_release()).await
     }
 
     /// A function that signals this very process, even if its id is reused later.

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     commands::members::alive_at,
     error::Failure,
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use p2p_client::CallError;
 use p2p_config::advertise;
@@ -205,7 +205,7 @@ impl<'a> Setup<'a> {
                 sleep(READY_POLL_INTERVAL).await;
             }
         };
-        check_ready(waiting("waiting until the node sees the cluster", poll).await, other_nodes)
+        check_ready(with_progress("waiting until the node sees the cluster", poll).await, other_nodes)
     }
 
     /// Explains how to start the node without systemd.

@@ -39,7 +39,7 @@ Examples:
       --file .p2p-dev/coordinator-1/config.yaml")]
 pub(crate) struct AddArgs {
     /// Name of the service
-    #[arg(value_parser = services::name)]
+    #[arg(value_parser = services::parse_name)]
     name: Option<ServiceName>,
     /// Address to listen on. PORT accepts clients on this host. 0.0.0.0:PORT also accepts containers on the
     /// bridges that the policy lists. IP:PORT listens on one address

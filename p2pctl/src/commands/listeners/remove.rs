@@ -32,7 +32,7 @@ Examples:
   p2pctl listeners remove db.orders --file .p2p-dev/coordinator-1/config.yaml")]
 pub(crate) struct RemoveArgs {
     /// Name of the service
-    #[arg(value_parser = services::name, required_unless_present = "listen")]
+    #[arg(value_parser = services::parse_name, required_unless_present = "listen")]
     name: Option<ServiceName>,
     /// Remove only the listener at this PORT, NAME:PORT or IP:PORT
     #[arg(long, value_name = "ADDRESS", value_parser = socket_address)]

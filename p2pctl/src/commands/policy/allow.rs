@@ -13,7 +13,7 @@ use crate::{
 use clap::Args;
 use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob};
 use p2p_types::{NodeId, Protocol, scope::MethodGlob};
-use p2pctl_edit::policy::{Declaration, Draft, Methods, argument, listed, workload_entry};
+use p2pctl_edit::policy::{Declaration, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use std::{cell::RefCell, collections::BTreeSet};
 
 /// The maximum number of other callers that the summary names.
@@ -219,7 +219,7 @@ async fn check_user_is_unique(
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let candidates = listed(draft.possible_namesakes(name));
+    let candidates = comma_separated(draft.possible_namesakes(name));
     if candidates.is_empty() {
         return Ok(());
     }
@@ -248,7 +248,7 @@ async fn check_user_is_unique(
 
 /// One line on who else is admitted, and how to close that.
 fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
-    let service = argument(&named.glob);
+    let service = shell_argument(&named.glob);
     let admitted = draft.admissions_to_any_part(named).into_iter();
     let others = admitted.filter(|admission| !callers.contains(&admission.caller));
     let (by_rule, unlisted): (Vec<_>, Vec<_>) = others.partition(|admission| admission.rule.is_some());
@@ -259,7 +259,7 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
         if names.len() > NAMED_MAX {
             first_names.push(format!("{} more", names.len() - NAMED_MAX));
         }
-        let names = listed(first_names);
+        let names = comma_separated(first_names);
         groups.push(format!("{names} (to remove one: p2pctl policy disallow {service} --caller CALLER)"));
     }
     if unlisted.iter().any(|admission| admission.is_audited) {

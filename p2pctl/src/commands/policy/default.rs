@@ -60,7 +60,7 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
         if draft.policy().audit {
             draft.warnings.push("the default denies nobody until the policy has `mode: enforce`".to_owned());
         }
-        draft.warnings.extend(draft.wide_rules(&methods::all()));
+        draft.warnings.extend(draft.wide_rule_warnings(&methods::all()));
         Ok(())
     };
     let (_, exit) = args.edit.run(session, output, edit).await?;

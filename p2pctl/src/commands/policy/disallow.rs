@@ -13,7 +13,7 @@ use crate::{
 use clap::Args;
 use p2p_policy::{Allow, DefaultAccess, as_caller};
 use p2p_types::{NodeId, scope::MethodGlob};
-use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed, workload_entry};
+use p2pctl_edit::policy::{Admission, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use std::sync::OnceLock;
 
 /// Removes a caller's access to a service
@@ -76,11 +76,11 @@ fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Resu
         check_no_workload_is_meant(draft, callers)?;
         draft.warnings.push(format!(
             "no rule lists {} for {}; `p2pctl policy who` shows the grants",
-            listed(callers),
+            comma_separated(callers),
             named.glob
         ));
     }
-    draft.warnings.extend(draft.wide_rules(&named.glob));
+    draft.warnings.extend(draft.wide_rule_warnings(&named.glob));
     draft.warnings.extend(still_admitted(draft, named, callers));
     // Removing `token` does not affect the tokens that a rule lists by their subject.
     if callers.contains(&Allow::Token) {
@@ -132,7 +132,7 @@ fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<Stri
                 warnings.push(format!(
                     "{} may still call {}, {reason}",
                     caller_name(&admission),
-                    argument(&part.glob)
+                    shell_argument(&part.glob)
                 ));
             }
         }
@@ -158,14 +158,15 @@ fn cause(admission: &Admission<'_>, methods: &MethodGlob, default: DefaultAccess
     };
     // `as_caller` builds a certificate for an admin or a node, which needs a cluster id. Any id will do.
     let cluster = "cluster".parse().expect("a valid id");
-    let includes_caller = |entry: &Allow| as_caller(&admission.caller, &cluster, |caller| caller.is(entry));
+    let includes_caller =
+        |entry: &Allow| as_caller(&admission.caller, &cluster, |caller| caller.is_among(entry));
     let matching_entries = rule.allow.iter().filter(|entry| includes_caller(entry));
     let flags: String =
         matching_entries.clone().map(|entry| format!(" --caller {}", quoted(&entry.to_string()))).collect();
     format!(
         "since the rule in line {} lists {}; to close that: p2pctl policy disallow {}{flags}",
         rule.line,
-        listed(matching_entries),
-        argument(methods)
+        comma_separated(matching_entries),
+        shell_argument(methods)
     )
 }

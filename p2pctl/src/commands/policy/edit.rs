@@ -4,7 +4,7 @@ use super::{apply::report, check, diff::between};
 use crate::{
     commands::config::file::FileOption,
     error::{Exit, Failure},
-    output::{Output, printable, progress::waiting, quoted},
+    output::{Output, printable, progress::with_progress, quoted},
     session::{Session, WAITING},
 };
 use clap::Args;
@@ -144,7 +144,7 @@ impl EditOptions {
                 return propose(draft, &document, &diff, session, output).await;
             }
             let request = ApplyPolicyRequest { base_version: before.version, document, rollback: false };
-            let after = match waiting(WAITING, coordinator.apply_policy(request)).await {
+            let after = match with_progress(WAITING, coordinator.apply_policy(request)).await {
                 Ok(after) => after,
                 Err(error) if error.is_conflict() || read().await?.version != before.version => continue,
                 Err(error) => return Err(session.call_failure(&error)),

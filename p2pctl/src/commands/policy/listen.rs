@@ -13,7 +13,7 @@ use p2p_policy::{NameGlob, PolicyListener};
 use p2p_types::{
     NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace, scope::MethodGlob,
 };
-use p2pctl_edit::policy::{Draft, Methods, listed};
+use p2pctl_edit::policy::{Draft, Methods, comma_separated};
 use std::net::SocketAddr;
 
 /// The options that add a listener.
@@ -209,7 +209,7 @@ pub(super) fn how_to_connect(
     };
     format!(
         "On {}, clients connect to {}{namespace}. `p2pctl doctor` reports a node that cannot open the port.",
-        listed(nodes),
+        comma_separated(nodes),
         listener.authority()
     )
 }

@@ -4,7 +4,7 @@ use crate::session::Session;
 use p2p_policy::{Allow, Decision, NameGlob, Policy, as_caller};
 use p2p_proto::v1::{Stats, StatsRow};
 use p2p_types::{ClusterId, Role, SpiffeId};
-use p2pctl_edit::policy::listed;
+use p2pctl_edit::policy::comma_separated;
 use std::collections::BTreeMap;
 
 /// The cluster's statistics. Get them before the change, which ends the connections that it denies.
@@ -42,7 +42,7 @@ pub(super) fn warnings(before: &Policy, after: &Policy, stats: Option<&Stats>) -
                 "{} has called {} within the last minute, and is locked out of {}{condition}",
                 row.name,
                 row.service,
-                listed(paths)
+                comma_separated(paths)
             ));
         }
     }

@@ -10,7 +10,7 @@ use p2p_client::Connection;
 use p2p_policy::NameGlob;
 use p2p_proto::v1::UncoveredService;
 use p2p_types::scope::MethodGlob;
-use p2pctl_edit::policy::{Draft, listed};
+use p2pctl_edit::policy::{Draft, comma_separated};
 use std::time::Duration;
 
 const PASS_PROVIDERS: &str = "Add --providers with the nodes that may provide it, such as --providers 'db-*'";
@@ -85,7 +85,8 @@ pub(super) fn summary(draft: &Draft, methods: &MethodGlob) -> Option<String> {
     if nodes.iter().any(|glob| glob.to_string() == "*") {
         return None;
     }
-    let subject = if nodes.is_empty() { "No node".to_owned() } else { format!("Only {}", listed(nodes)) };
+    let subject =
+        if nodes.is_empty() { "No node".to_owned() } else { format!("Only {}", comma_separated(nodes)) };
     Some(format!(
         "{subject} may provide {name} (to add a node: p2pctl policy allow {} --providers NODE).",
         quoted(&name)

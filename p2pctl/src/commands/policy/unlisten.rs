@@ -7,7 +7,7 @@ use crate::{
     session::Session,
 };
 use p2p_policy::PolicyListener;
-use p2pctl_edit::policy::{Draft, listed};
+use p2pctl_edit::policy::{Draft, comma_separated};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Removes the policy's listeners that match the service's full `name` and the `address`, as far as those are given.
@@ -51,7 +51,7 @@ async fn refuse_shared(name: &str, draft: &Draft, session: &Session<'_>) -> Resu
     if !crate::commands::listeners::is_grpc_service(name, session).await? {
         return Ok(());
     }
-    let addresses = listed(shared.iter().map(|listener| listener.authority()));
+    let addresses = comma_separated(shared.iter().map(|listener| listener.authority()));
     Err(Failure::usage(format!("{name} shares its listener with all gRPC services")).hint(&format!(
         "To close one for all of them, omit the name, and pass --listen with one of: {addresses}"
     )))

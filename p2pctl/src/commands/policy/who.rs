@@ -13,7 +13,7 @@ use clap::Args;
 use p2p_policy::{Allow, DefaultAccess, Policy, Workload};
 use p2p_proto::v1::{GetPolicyRequest, ServiceInfo};
 use p2p_types::{NodeId, Protocol, scope::MethodGlob, suggest::nearest};
-use p2pctl_edit::policy::{Admission, Draft, Methods, argument, listed, workload_entry};
+use p2pctl_edit::policy::{Admission, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use serde::Serialize;
 
 const ANY_NODE: &str = "any node";
@@ -78,7 +78,7 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
 
     output.list("PolicyAccessList", &rows, |_| table(&rows))?;
     if rows.is_empty() {
-        output.note(&format!("The policy admits no such caller to {}.", argument(&named.glob)));
+        output.note(&format!("The policy admits no such caller to {}.", shell_argument(&named.glob)));
     }
     if matches!(named.protocol, Some(Protocol::Tcp | Protocol::Http))
         && draft.policy().default != DefaultAccess::Deny
@@ -90,7 +90,7 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
     {
         output.note(&format!("warning: no node provides {service} now"));
     }
-    warn(&draft.wide_rules(&named.glob), output);
+    warn(&draft.wide_rule_warnings(&named.glob), output);
     Ok(Exit::Success)
 }
 
@@ -141,7 +141,7 @@ fn table(rows: &[AccessRow]) -> Table {
     for row in rows {
         let mut rule = row.rule.clone();
         if !row.except.is_empty() {
-            rule += &format!(", but not {}", listed(&row.except));
+            rule += &format!(", but not {}", comma_separated(&row.except));
         }
         table.row(vec![
             row.methods.as_str().into(),
@@ -183,7 +183,7 @@ fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
 
 /// A workload calls from its nodes: as its user or through its bridge, or without either through listeners that name it.
 fn origin_of_workload(workload: &Workload, admission: &Admission<'_>) -> String {
-    let nodes = listed(&workload.nodes);
+    let nodes = comma_separated(&workload.nodes);
     let limit = if admission.at_listener { "" } else { ", by gRPC only" };
     let mut origins = Vec::new();
     if !workload.user.is_empty() {
@@ -210,7 +210,7 @@ fn origin_of_certificate(admission: &Admission<'_>) -> String {
         Some(via) => nodes.extend(via.iter().map(ToString::to_string)),
         None => nodes.push("coordinators".to_owned()),
     }
-    listed(nodes)
+    comma_separated(nodes)
 }
 
 #[cfg(test)]

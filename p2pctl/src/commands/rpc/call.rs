@@ -3,7 +3,7 @@
 use super::payload;
 use crate::{
     error::{Exit, Failure, Outcome, code_label},
-    output::{Format, Output, json, printable, progress::waiting, yaml as as_yaml},
+    output::{Format, Output, json, printable, progress::with_progress, yaml as as_yaml},
     session::{Session, WAITING},
 };
 use anyhow::Context as _;
@@ -85,8 +85,11 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
     let call = async {
         let responses = without_waiting.call_raw(args.method.as_str(), headers, requests);
         // No progress line while the user may be typing requests.
-        let responses =
-            if method.is_client_streaming() { responses.await } else { waiting(WAITING, responses).await };
+        let responses = if method.is_client_streaming() {
+            responses.await
+        } else {
+            with_progress(WAITING, responses).await
+        };
         let responses = responses.map_err(|error| raw_call_failure(&args.method, &method, error, session))?;
         print(responses, &method, args, session, output).await
     };
@@ -221,7 +224,7 @@ fn raw_call_failure(
 ) -> Failure {
     match error {
         RawError::Call(error) => session.call_failure(&error),
-        RawError::Answered { node, status } => {
+        RawError::FromMethod { node, status } => {
             let label = code_label(status.code()).to_uppercase();
             let message = format!("{path} on {node} returned {label}: {}", printable(status.message()));
             let details = details::to_json(status.details(), Some(method.parent_pool()));

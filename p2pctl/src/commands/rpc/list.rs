@@ -33,7 +33,7 @@ pub(crate) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
 const PROVIDERS_LISTED_MAX: usize = 2;
 
 fn table(methods: &[MethodInfo], detail: Detail) -> Table {
-    let mut table = Table::new(&["METHOD", "KIND", "PROVIDERS"]).yielding(&["KIND"]);
+    let mut table = Table::new(&["METHOD", "KIND", "PROVIDERS"]).with_optional_columns(&["KIND"]);
     for method in methods {
         let providers = match method.providers.len() {
             0 => Cell::new("none", Tone::Warn),

@@ -30,8 +30,8 @@ use p2p_node::server::{
 };
 use p2p_proto::v1::ExplainRequest;
 use p2p_transport::{
-    liveness::beside,
-    tcp::{self, Broken, Socket},
+    liveness::with_background,
+    tcp::{self, ConnectionError, Socket},
 };
 use p2p_types::{MethodPath, Scope, ServiceName, namespace::Namespace};
 use std::{
@@ -131,7 +131,7 @@ pub(crate) async fn run(args: &ConnectArgs, session: &Session<'_>, output: &Outp
             output.note(&printable(&format!("warning: connections will be refused: {reason}")));
         }
     };
-    until_interrupted(beside(check, port.serve(sockets, args.allow_all_users, output))).await
+    until_interrupted(with_background(check, port.serve(sockets, args.allow_all_users, output))).await
 }
 
 /// The full path of the TCP method of the named service; `None` if the command names no service.
@@ -262,8 +262,10 @@ async fn over_stdio(
     let send = |request| node.channel().oneshot(with_expected_namespace(request, namespace));
     match tcp::call(path, (reader, writer), send, never_overdue).await {
         Ok(()) => Ok(Exit::Success),
-        Err(Broken::Call(status)) => Err(session.call_failure(&cause_of(status, node).await)),
-        Err(Broken::Write(error)) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
+        Err(ConnectionError::Call(status)) => Err(session.call_failure(&cause_of(status, node).await)),
+        Err(ConnectionError::Write(error)) => {
+            Err(Failure::other(format!("cannot write to standard output: {error}")))
+        }
     }
 }
 
@@ -394,7 +396,7 @@ impl Port {
         let socket = Socket::new(stream)?;
         let send = |request| channel.oneshot(with_expected_namespace(request, self.namespace.as_ref()));
         match tcp::forward(path, &socket, send, never_overdue).await {
-            Err(Broken::Call(status)) if !tcp::is_end_by_a_program(status.code()) => {
+            Err(ConnectionError::Call(status)) if !tcp::is_program_close(status.code()) => {
                 // The client does not wait for the explanation.
                 drop(socket);
                 Err(cause_of(status, &self.node).await.into())
@@ -416,7 +418,7 @@ impl Port {
             .serve_connection_with_upgrades(TokioIo::new(stream), service)
             .await
             .ok();
-        if let Some(upgraded) = adapter.take_upgraded() {
+        if let Some(upgraded) = adapter.take_unfinished() {
             upgraded.await;
         }
         Ok(())

@@ -108,7 +108,7 @@ pub(crate) fn tone(state: ServiceState) -> Tone {
 pub(super) fn table(services: &[ServiceInfo], detail: Detail) -> Table {
     let columns = columns(services, detail);
     let headings: Vec<_> = columns.iter().map(|column| column.heading()).collect();
-    let mut table = Table::new(&headings).yielding(&["IN-FLIGHT", "UPSTREAM"]);
+    let mut table = Table::new(&headings).with_optional_columns(&["IN-FLIGHT", "UPSTREAM"]);
     for row in services.iter().flat_map(rows) {
         table.row(columns.iter().map(|column| row.cell(*column)).collect());
     }

@@ -48,7 +48,7 @@ pub(crate) async fn run(command: &ServicesCommand, session: &Session<'_>, output
 #[derive(Clone, Debug, Args)]
 struct Target {
     /// Full name of the service, or the pattern that you registered
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_name)]
     name: ServiceName,
     /// Select only this instance. By default, all of the service's instances on the node are selected. An
     /// instance that was registered without a name is called `default`
@@ -84,7 +84,7 @@ impl fmt::Display for Target {
 }
 
 /// Parses the name of a service, or a pattern.
-pub(super) fn name(text: &str) -> Result<ServiceName, String> {
+pub(super) fn parse_name(text: &str) -> Result<ServiceName, String> {
     ServiceName::or_pattern(text)
         .map_err(|_| "expected package.Service or 'package.*', as in shop.Orders; for HTTP and TCP also a name like shop-api".to_owned())
 }

@@ -77,7 +77,7 @@ pub(crate) struct RegisterArgs {
     /// Name of the service. For HTTP and TCP, choose a name such as shop-api or db.orders. For gRPC, use the
     /// full name (package.Service) or a pattern ('package.*'). By default, all gRPC services that reflection
     /// or the schema lists are registered
-    #[arg(value_parser = super::name)]
+    #[arg(value_parser = super::parse_name)]
     name: Option<ServiceName>,
     /// Address of your server: http://HOST:PORT, https:// for TLS, unix:PATH, or tcp://HOST:PORT for plain
     /// TCP. For a health check in the server's own protocol, write postgres://HOST, mysql://, redis://,

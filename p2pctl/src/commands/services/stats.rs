@@ -32,7 +32,7 @@ Examples:
   p2pctl services stats --by caller -o json | jq '.items[0]'")]
 pub(crate) struct StatsArgs {
     /// Show only this service, or the services that match a pattern such as 'shop.*'
-    #[arg(value_parser = super::name)]
+    #[arg(value_parser = super::parse_name)]
     name: Option<ServiceName>,
     /// Split each service into one row for each method, instance or caller
     #[arg(long, value_name = "WHAT")]
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: &StatsArgs, session: &Session<'_>, output: &Output
 }
 
 /// Describes what a verdict on the cluster lacks if `missing` members have sent no statistics.
-pub(crate) fn gap(missing: usize) -> Option<String> {
+pub(crate) fn describe_missing(missing: usize) -> Option<String> {
     (missing > 0).then(|| {
         format!("the calls and findings of {missing} of the members; `p2pctl services stats` says why")
     })
@@ -149,7 +149,7 @@ fn table(rows: &[StatsRow], group_title: Option<&'static str>) -> Table {
     if has_states {
         titles.push("STATE");
     }
-    let mut table = Table::new(&titles).yielding(&["P50"]);
+    let mut table = Table::new(&titles).with_optional_columns(&["P50"]);
     for row in rows {
         let mut cells: Vec<Cell> = vec![row.service.as_str().into()];
         if group_title.is_some() {

@@ -3,7 +3,7 @@
 use super::{github, issue};
 use crate::{
     error::{Failure, Outcome},
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
     session::{Session, TokenSource, WAITING},
 };
 use clap::{Args, builder::NonEmptyStringValueParser};
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &ExchangeArgs, session: &Session<'_>, output: &Out
         audience: args.audience.clone().unwrap_or_default(),
     };
     let coordinator = session.connect_to_send_id_token().await?;
-    let issued = waiting(WAITING, coordinator.exchange_token(request)).await;
+    let issued = with_progress(WAITING, coordinator.exchange_token(request)).await;
     let issued = issued.map_err(|error| failure(&error, session))?;
     issue::print(&issued.token, &issued.info.unwrap_or_default(), output)
 }

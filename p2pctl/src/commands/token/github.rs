@@ -2,7 +2,7 @@
 
 use crate::{
     error::Failure,
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
 };
 use p2p_types::{error_chain, redact};
 use reqwest::{Client, Url};
@@ -47,7 +47,7 @@ impl TokenService {
         url.query_pairs_mut().append_pair("audience", audience);
         let mut delays = DELAYS.into_iter();
         loop {
-            let failure = match waiting("requesting an ID token", self.attempt(url.clone())).await {
+            let failure = match with_progress("requesting an ID token", self.attempt(url.clone())).await {
                 Ok(token) => return Ok(token),
                 Err(reason) => format!("GitHub Actions gave no ID token: {reason}"),
             };

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     error::{Exit, Outcome},
-    output::{Output, progress::waiting},
+    output::{Output, progress::with_progress},
     session::Session,
 };
 use p2p_proto::v1::{Evidence, NodeInfo, ServiceInfo, Stats};
@@ -84,7 +84,7 @@ pub(super) async fn run(
         }
         poller.past_events().await
     };
-    let past_events = waiting("asking every node twice", collect).await;
+    let past_events = with_progress("asking every node twice", collect).await;
     let past_events = past_events.map_err(|error| session.call_failure(&error))?;
     let surplus = past_events.len().saturating_sub(EVENTS_MAX);
     for event in past_events.into_iter().skip(surplus) {

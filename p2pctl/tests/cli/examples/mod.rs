@@ -10,7 +10,7 @@ mod process;
 mod sessions;
 
 use crate::support::{Dev, issuer, p2pctl, text, upstream::descriptors};
-use p2p_identity::{Expected, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
+use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
 use p2p_types::Role;
 use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
 use std::{
@@ -216,11 +216,11 @@ fn search() -> NodeIdentity {
     fs::copy("search/ca_cert.pem", "search_ca.pem").expect("copied");
     let [cert, key, ca_cert, ca_key] =
         ["search_cert", "search_key", "ca_cert", "ca_key"].map(|name| format!("search/{name}.pem").into());
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: "search".parse().expect("an id"),
         cluster_id: None,
         coordinator: false,
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     NodeIdentity::load(&IdentityFiles { cert, key, ca_cert, ca_key }, &expected, UnixTime::now())
         .expect("usable")

@@ -1,11 +1,11 @@
 //! Creation, storage and replacement of signing keys, and the tokens issued with them.
 
 use crate::token::{
-    Delegation, IssueError, Issuer, KeepSigners, NewAccessToken, Signers, StoredSigner, Verifier,
+    Delegation, IssueError, Issuer, NewAccessToken, SignerStore, Signers, StoredSigner, Verifier,
     issuer::{DEFAULT_TTL, MAX_TTL, RevokedBefore},
     verifier::Minter,
 };
-use p2p_identity::{Expected, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
+use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
 use p2p_persist::PersistError;
 use p2p_telemetry::Metrics;
 use p2p_types::{Role, TokenHolder};
@@ -19,12 +19,12 @@ use std::{
 #[derive(Default)]
 struct Memory(Mutex<Vec<StoredSigner>>);
 
-impl KeepSigners for Memory {
+impl SignerStore for Memory {
     fn signers(&self) -> Vec<StoredSigner> {
         self.0.lock().expect("not poisoned").clone()
     }
 
-    fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
+    fn store_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
         *self.0.lock().expect("not poisoned") = signers;
         Ok(())
     }
@@ -59,11 +59,11 @@ fn node(directory: &Path, name: &str, store: &Arc<Memory>, revoked: Box<RevokedB
         ca_cert: directory.join("ca_cert.pem"),
         ca_key: directory.join("ca_key.pem"),
     };
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: name.parse().expect("an id"),
         cluster_id: None,
         coordinator: name.starts_with('c'),
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).expect("an identity"));
     let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(|_| None), &Metrics::default()));
@@ -113,7 +113,7 @@ fn a_token_names_all_by_which_it_was_issued_as_long_as_it_is_not_too_large() {
         let (token, issued) = c1.issuer.issue(&request, &Delegation::default(), now).expect("issued");
         let token = c1.verifier.verify(&token, now).expect("genuine");
         assert_eq!(token.minters, minters);
-        minters = token.minters_below();
+        minters = token.minters_for_child();
         assert_eq!((&*minters[0].holder.jti, minters[0].issued_at), (issued.jti.as_str(), issued.issued_at));
     }
     assert_eq!(minters.len(), 3);
@@ -202,7 +202,7 @@ fn what_cannot_be_issued_is_refused() {
     let w1 = node(directory.path(), "w1", &store, Box::new(|_| None));
     assert_matches!(
         w1.issuer.issue(&new(DEFAULT_TTL), &Delegation::default(), now),
-        Err(IssueError::NotHere(_))
+        Err(IssueError::NoCa(_))
     );
     let c1 = coordinator(directory.path(), &store);
     for ttl in [MAX_TTL + Duration::from_secs(1), Duration::from_millis(1)] {
@@ -212,7 +212,7 @@ fn what_cannot_be_issued_is_refused() {
     let lost = coordinator(directory.path(), &Arc::new(Memory::default()));
     assert_matches!(
         lost.issuer.issue(&new(DEFAULT_TTL), &Delegation::default(), now),
-        Err(IssueError::NotHere(_))
+        Err(IssueError::NoCa(_))
     );
 }
 

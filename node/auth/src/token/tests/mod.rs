@@ -321,13 +321,13 @@ fn a_key_ends_with_its_certificate_and_with_its_trust() {
     let c = Coordinator::new("shop", "c1");
     let token = c.with_claim("exp", json!(NOW_SECONDS + 100 * 86_400));
     assert!(c.verifier.verify(&token, NOW).is_ok());
-    c.verifier.forget();
+    c.verifier.clear_cache();
     let later = at(NOW_SECONDS + 91 * 86_400);
     assert_eq!(c.verifier.verify(&token, later).expect_err("refused").as_str(), "unknown_key");
     // After another CA takes over, keys certified by the old one are no longer trusted.
     let other = Coordinator::new("shop", "c1");
     assert!(c.verifier.signers().restore(&[], &other.trust, NOW));
-    c.verifier.forget();
+    c.verifier.clear_cache();
     assert_eq!(c.as_str(&token), "unknown_key");
 }
 
@@ -345,7 +345,7 @@ fn what_was_verified_is_remembered_until_it_ends_or_is_forgotten() {
     let token = c.token("ci", "*");
     let first = c.verifier.verify(&token, NOW).expect("genuine");
     assert!(Arc::ptr_eq(&first, &c.verifier.verify(&token, NOW).expect("genuine")));
-    c.verifier.forget();
+    c.verifier.clear_cache();
     let anew = c.verifier.verify(&token, NOW).expect("genuine");
     assert!(!Arc::ptr_eq(&first, &anew));
     let late = at(NOW_SECONDS + 3600 + LEEWAY + 1);

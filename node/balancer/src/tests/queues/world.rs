@@ -90,13 +90,13 @@ impl Balancer {
         let method = self.method(call);
         let is_http = scenario.protocol == Protocol::Http;
         let unary = if is_http { CallKind::Unknown } else { CallKind::Unary };
-        let workload = if call.is_stream { CallKind::Stream } else { unary };
+        let kind = if call.is_stream { CallKind::Stream } else { unary };
         let rotation =
             if tiers.count() == tiers.local { &method.local_endpoints } else { &method.all_endpoints };
         let tiers = if is_http { tiers.without_host(true) } else { tiers };
         let picker = Picker {
             method,
-            workload,
+            kind,
             timeout: Some(Duration::from_secs_f64(scenario.timeout)),
             tiers,
             rotation,
@@ -104,7 +104,7 @@ impl Balancer {
         let get =
             |at: usize| Subchannel { state: &self.states[at], weight: self.weights[at], relayed: false };
         let at = picker.pick(moment(call.at), get, rng).unwrap();
-        (at, self.states[at].begin(moment(call.at), method, workload, None))
+        (at, self.states[at].begin(moment(call.at), method, kind, None))
     }
 }
 
@@ -192,7 +192,7 @@ impl World<'_> {
                 outcome,
                 observed,
             );
-            self.run.ejections += usize::from(matches!(change, Some(Change::Ejected { .. })));
+            self.run.ejections += usize::from(matches!(change, Some(CircuitChange::Ejected { .. })));
             if change.is_some() {
                 self.publish_instances(moment(call.at + took));
             }

@@ -1,6 +1,6 @@
 //! This coordinator's CA, and the CAs that it certifies for other coordinators.
 
-use super::super::{refusal::Refusal, token::Redemption};
+use super::super::{refusal::EnrolRefusal, token::Redemption};
 use p2p_identity::{
     Ca, CaError, IdentityStore, InvalidCsr, PeerCertificate, UnixTime, ca_key_of, coordinator_of, proven_key,
     trust::Usage,
@@ -98,27 +98,27 @@ impl Authority {
 }
 
 /// The verified key for a coordinator's own CA; `None` for workers, whatever they request.
-pub(super) fn ca_key(role: Role, ca_csr: &[u8], node_key: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+pub(super) fn ca_key(role: Role, ca_csr: &[u8], node_key: &[u8]) -> Result<Option<Vec<u8>>, EnrolRefusal> {
     if role != Role::Coordinator {
         return Ok(None);
     }
     if ca_csr.is_empty() {
         let message = "a joining coordinator must also request its own CA, and this request does not: the node runs with \
                     coordinator_mode: false";
-        return Err(Refusal::Malformed(message.to_owned()));
+        return Err(EnrolRefusal::Malformed(message.to_owned()));
     }
     let key = proven_key(ca_csr).map_err(|error: InvalidCsr| {
-        Refusal::Malformed(format!("the request for the coordinator's own CA: {error}"))
+        EnrolRefusal::Malformed(format!("the request for the coordinator's own CA: {error}"))
     })?;
     if key == node_key {
         let message = "the key of the coordinator's own CA must differ from the node's";
-        return Err(Refusal::Malformed(message.to_owned()));
+        return Err(EnrolRefusal::Malformed(message.to_owned()));
     }
     Ok(Some(key))
 }
 
 /// Fails if a repeated request has a different CA key than the first request: the token is then used up.
-pub(super) fn check_same_ca_key(earlier_use: &Redemption, ca_key: Option<&[u8]>) -> Result<(), Refusal> {
+pub(super) fn check_same_ca_key(earlier_use: &Redemption, ca_key: Option<&[u8]>) -> Result<(), EnrolRefusal> {
     let earlier_key = earlier_use.ca_certificate.as_ref().and_then(|der| ca_key_of(&der.0));
-    if earlier_key.as_deref() == ca_key { Ok(()) } else { Err(Refusal::Used) }
+    if earlier_key.as_deref() == ca_key { Ok(()) } else { Err(EnrolRefusal::Used) }
 }

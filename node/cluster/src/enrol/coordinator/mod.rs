@@ -17,12 +17,12 @@ pub use reissue::{RecoverRequest, RenewRequest};
 
 use super::{
     RenewError, attempts::AttemptLimiter, metrics::EnrolMetrics, names::TakenNames,
-    observed::ObservedCertificate, refusal::Refusal, store::TokenStore,
+    observed::ObservedCertificate, refusal::EnrolRefusal, store::TokenStore,
 };
 use crate::gossip::Gossip;
 use p2p_auth::{
     revocation::Revocations,
-    token::{KeepSigners, StoredSigner},
+    token::{SignerStore, StoredSigner},
 };
 use p2p_gossip::engine::{MemberView, View};
 use p2p_identity::{
@@ -60,7 +60,7 @@ pub struct IssuePolicy {
 pub(crate) type HandOver = dyn Fn(&NodeId, u64) -> Result<(), Fault> + Send + Sync;
 
 /// The parts that enrolment needs.
-pub struct Issuing {
+pub struct EnrolmentSetup {
     /// This node's certificates and the files of its CA.
     pub identity: Arc<IdentityStore>,
     /// The join tokens.
@@ -106,7 +106,7 @@ impl fmt::Debug for Enrolment {
 
 impl Enrolment {
     /// Creates an enrolment service from its parts.
-    pub fn new(issuing: Issuing, metrics: &Metrics) -> Arc<Self> {
+    pub fn new(issuing: EnrolmentSetup, metrics: &Metrics) -> Arc<Self> {
         let metrics = EnrolMetrics::register(metrics);
         let enrolment = Self {
             authority: authority::Authority::new(issuing.identity.clone()),
@@ -136,7 +136,7 @@ impl Enrolment {
     /// Starts a coordinator's tasks that cope with restores from snapshots: one appends the stored uses and revocations of join
     /// tokens to the revocation log, and one records each worker's newest certificate until gossip ends. Call it before serving
     /// requests. `knows_members` says whether this node has the address of a seed or a member.
-    pub fn follow(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
+    pub fn start_replication(self: &Arc<Self>, gossip: Gossip, knows_members: bool) {
         if self.identity.current().spiffe().role != Role::Coordinator {
             return;
         }
@@ -215,15 +215,15 @@ impl Enrolment {
     }
 
     /// Charges one attempt to `from`.
-    fn charge(&self, from: IpAddr) -> Result<(), Refusal> {
+    fn charge(&self, from: IpAddr) -> Result<(), EnrolRefusal> {
         let charged = self.attempts().charge(from, Instant::now());
-        charged.map_err(|retry_after| Refusal::TooMany { retry_after })
+        charged.map_err(|retry_after| EnrolRefusal::TooMany { retry_after })
     }
 
     /// Fails if no certificate may be issued to `node`, whether by enrolment, renewal or recovery.
-    fn check_not_evicted(&self, node: &NodeId) -> Result<(), Refusal> {
+    fn check_not_evicted(&self, node: &NodeId) -> Result<(), EnrolRefusal> {
         if self.revocations.is_evicted(node) {
-            return Err(Refusal::Evicted { node: node.clone() });
+            return Err(EnrolRefusal::Evicted { node: node.clone() });
         }
         Ok(())
     }
@@ -304,12 +304,12 @@ async fn save_observed_certificates(enrolment: Weak<Enrolment>, mut view: watch:
 }
 
 /// `identity_state.json` has a single owner, so that nobody overwrites what others store there.
-impl KeepSigners for Enrolment {
+impl SignerStore for Enrolment {
     fn signers(&self) -> Vec<StoredSigner> {
         self.store().signers()
     }
 
-    fn keep_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
+    fn store_signers(&self, signers: Vec<StoredSigner>) -> Result<(), PersistError> {
         self.store().save_signers(signers)
     }
 }

@@ -3,7 +3,7 @@
 use super::{Enrolment, authority, blocking, certify, holds_id, reuse, sanitize};
 use crate::enrol::{
     names::ChosenNames,
-    refusal::Refusal,
+    refusal::EnrolRefusal,
     store::TokenStore,
     token::{Base64, NewestCertificate, Redeemable, Redemption, StoredToken, check_secret, hash},
 };
@@ -90,8 +90,8 @@ impl Enrolment {
     ///
     /// # Errors
     ///
-    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
-    pub async fn enrol(self: &Arc<Self>, request: Request) -> Result<Enrolled, Refusal> {
+    /// Every refusal is logged and counted here; the caller receives [`EnrolRefusal::to_fault`].
+    pub async fn enrol(self: &Arc<Self>, request: Request) -> Result<Enrolled, EnrolRefusal> {
         let from = request.from;
         let node = sanitize(&request.node_id);
         let token = token_id(&request).map(|id| id.to_string()).unwrap_or_default();
@@ -127,30 +127,35 @@ impl Enrolment {
         self: &Arc<Self>,
         from: IpAddr,
         request: CheckJoinTokenRequest,
-    ) -> Result<CheckJoinTokenResponse, Refusal> {
+    ) -> Result<CheckJoinTokenResponse, EnrolRefusal> {
         self.charge(from)?;
         let this = self.clone();
-        let check = move || -> Result<bool, Refusal> {
+        let check = move || -> Result<bool, EnrolRefusal> {
             let store = this.store();
             let token = this.authenticate(&store, &request.token_id, &request.secret)?.info(UnixTime::now());
             Ok(token.replace
                 && token.state() == JoinTokenState::Valid
                 && !token.joined.contains(&request.node_id))
         };
-        let would_replace = blocking(check).await.map_err(|_| Refusal::Interrupted)??;
+        let would_replace = blocking(check).await.map_err(|_| EnrolRefusal::Interrupted)??;
         self.attempts().refund(from);
         Ok(CheckJoinTokenResponse { would_replace })
     }
 
     /// The token with this `id` and `secret`. The lookup takes the same time for any id and secret.
-    fn authenticate(&self, store: &TokenStore, id: &[u8], secret: &[u8]) -> Result<StoredToken, Refusal> {
+    fn authenticate(
+        &self,
+        store: &TokenStore,
+        id: &[u8],
+        secret: &[u8],
+    ) -> Result<StoredToken, EnrolRefusal> {
         let stored = id.try_into().ok().and_then(|id| store.find(&TokenId::new(id)));
         check_secret(stored, &TokenSecret::new(secret.try_into().unwrap_or([0; 32])))?;
-        Ok(self.replication.merged(stored.ok_or(Refusal::Unknown)?))
+        Ok(self.replication.merged(stored.ok_or(EnrolRefusal::Unknown)?))
     }
 
     /// Enrols within the rate limit: the sender is charged one attempt, and gets it back on success.
-    async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<Admission, Refusal> {
+    async fn enrol_charged(self: &Arc<Self>, request: Request) -> Result<Admission, EnrolRefusal> {
         let from = request.from;
         self.charge(from)?;
         let admission = self.verify_and_issue(request).await?;
@@ -159,14 +164,14 @@ impl Enrolment {
     }
 
     /// Verifies the request, dials the node back, and issues its certificate.
-    async fn verify_and_issue(self: &Arc<Self>, request: Request) -> Result<Admission, Refusal> {
+    async fn verify_and_issue(self: &Arc<Self>, request: Request) -> Result<Admission, EnrolRefusal> {
         if request.forwarded {
-            return Err(Refusal::Forwarded);
+            return Err(EnrolRefusal::Forwarded);
         }
         let this = self.clone();
         let request_copy = request.clone();
         let step = blocking(move || this.verify_request(&request_copy, UnixTime::now()));
-        let verified = match step.await.map_err(|_| Refusal::Interrupted)?? {
+        let verified = match step.await.map_err(|_| EnrolRefusal::Interrupted)?? {
             NextStep::Repeat(earlier_use) => {
                 return Ok(Admission { enrolled: self.respond(*earlier_use), label: "again" });
             }
@@ -187,9 +192,9 @@ impl Enrolment {
             let issuer = this.clone();
             let issued = blocking(move || issuer.issue(&verified, &request, UnixTime::now())).await;
             this.replicate(token).await;
-            issued.map_err(|_| Refusal::Interrupted)?
+            issued.map_err(|_| EnrolRefusal::Interrupted)?
         });
-        let issued = issued.await.map_err(|_| Refusal::Interrupted)??;
+        let issued = issued.await.map_err(|_| EnrolRefusal::Interrupted)??;
         Ok(Admission { enrolled: self.respond(issued), label: "ok" })
     }
 
@@ -207,19 +212,19 @@ impl Enrolment {
 
     /// Checks everything that does not require dialling. Until the secret is checked, every request costs the same work, so that
     /// timing reveals nothing about tokens.
-    pub(super) fn verify_request(&self, request: &Request, now: UnixTime) -> Result<NextStep, Refusal> {
+    pub(super) fn verify_request(&self, request: &Request, now: UnixTime) -> Result<NextStep, EnrolRefusal> {
         let csr = proven_key(&request.csr);
         let store = self.store();
         let token = &self.authenticate(&store, &request.token_id, &request.secret)?;
         // The state comes first: the holder of an expired or revoked token learns no more than an anonymous client.
         match token.state(now) {
-            JoinTokenState::Revoked => return Err(Refusal::Revoked),
-            JoinTokenState::Expired => return Err(Refusal::Expired),
+            JoinTokenState::Revoked => return Err(EnrolRefusal::Revoked),
+            JoinTokenState::Expired => return Err(EnrolRefusal::Expired),
             JoinTokenState::Unspecified | JoinTokenState::Valid | JoinTokenState::Used => {}
         }
         let public_key = match csr {
             Ok(public_key) => public_key,
-            Err(_) if token.uses_left() == 0 => return Err(Refusal::Used),
+            Err(_) if token.uses_left() == 0 => return Err(EnrolRefusal::Used),
             Err(error) => return Err(error.into()),
         };
         let redeemable = token.redeem(&public_key, now)?;
@@ -245,7 +250,7 @@ impl Enrolment {
 
     /// Fails if `node` is evicted. An evicted node's id is handed over only by a token that names
     /// it: a token for several nodes, found on a stolen host, must not bring that host back.
-    fn check_may_join(&self, token: &StoredToken, node: &NodeId) -> Result<(), Refusal> {
+    fn check_may_join(&self, token: &StoredToken, node: &NodeId) -> Result<(), EnrolRefusal> {
         if hands_over(token) && token.node_id.is_some() { Ok(()) } else { self.check_not_evicted(node) }
     }
 
@@ -257,14 +262,14 @@ impl Enrolment {
         node: &NodeId,
         public_key: &[u8],
         now: UnixTime,
-    ) -> Result<IdAvailability, Refusal> {
-        let taken = |holder: String| Err(Refusal::NodeIdTaken { node: node.clone(), holder });
+    ) -> Result<IdAvailability, EnrolRefusal> {
+        let taken = |holder: String| Err(EnrolRefusal::NodeIdTaken { node: node.clone(), holder });
         let view = self.view.borrow().clone();
         let member = view.members.get(node);
         let is_own = *node == self.identity.current().spiffe().name;
         let belongs_to_coordinator = member.is_some_and(|member| member.role() == Role::Coordinator);
         if is_own || (token.role != Role::Coordinator && belongs_to_coordinator) {
-            return Err(Refusal::CoordinatorsId(node.clone()));
+            return Err(EnrolRefusal::CoordinatorsId(node.clone()));
         }
         // With a pattern, `check_reusable` decides once the view is up to date.
         if token.node_pattern.is_some() {
@@ -326,9 +331,9 @@ impl Enrolment {
     }
 
     /// Fails if the address that the new node advertises does not accept connections.
-    async fn dial_back(&self, address: SocketAddr) -> Result<(), Refusal> {
-        let unreachable = |reason: String| Refusal::Unreachable { address, reason };
-        let _permit = self.dial_backs.acquire().await.map_err(|_| Refusal::Interrupted)?;
+    async fn dial_back(&self, address: SocketAddr) -> Result<(), EnrolRefusal> {
+        let unreachable = |reason: String| EnrolRefusal::Unreachable { address, reason };
+        let _permit = self.dial_backs.acquire().await.map_err(|_| EnrolRefusal::Interrupted)?;
         match tokio::time::timeout(DIAL_BACK_TIMEOUT, p2p_transport::connect::dial(address)).await {
             Ok(Ok(_stream)) => Ok(()),
             Ok(Err(error)) => Err(unreachable(error.to_string())),
@@ -342,13 +347,13 @@ impl Enrolment {
         verified: &VerifiedRequest,
         request: &Request,
         now: UnixTime,
-    ) -> Result<Redemption, Refusal> {
+    ) -> Result<Redemption, EnrolRefusal> {
         let _redeeming = lock(&self.redeem_lock);
         let identity = self.identity.current();
         let names = self.taken_names(&identity, &verified.node, request.from, now);
         let ca = self.authority.ca(now)?;
         let store = self.store();
-        let token = &self.replication.merged(store.find(&verified.token).ok_or(Refusal::Unknown)?);
+        let token = &self.replication.merged(store.find(&verified.token).ok_or(EnrolRefusal::Unknown)?);
         self.check_may_join(token, &verified.node)?;
         if let Redeemable::Repeat(earlier_use) = token.redeem(&verified.public_key, now)? {
             authority::check_same_ca_key(&earlier_use, verified.ca_key.as_deref())?;
@@ -393,7 +398,7 @@ impl Enrolment {
         // The store is released during the handover, since threads that wait for the store could hold up gossip.
         drop(store);
         if hands_over {
-            (self.hand_over)(&verified.node, parsed.held_since.as_secs()).map_err(Refusal::HandOver)?;
+            (self.hand_over)(&verified.node, parsed.held_since.as_secs()).map_err(EnrolRefusal::HandOver)?;
         }
         let newest = NewestCertificate::of(&parsed);
         self.store().record(&verified.token, redemption.clone(), newest, self.forget_before(now))?;
@@ -426,27 +431,29 @@ fn token_id(request: &Request) -> Option<TokenId> {
 }
 
 /// Parses the id that a node has `requested`. Fails if the token is for another node, or its pattern does not match.
-fn requested_node(token: &StoredToken, requested: &str) -> Result<NodeId, Refusal> {
+fn requested_node(token: &StoredToken, requested: &str) -> Result<NodeId, EnrolRefusal> {
     let malformed =
-        |error| Refusal::Malformed(format!("the node id {:?} is invalid: {error}", sanitize(requested)));
+        |error| EnrolRefusal::Malformed(format!("the node id {:?} is invalid: {error}", sanitize(requested)));
     let requested: NodeId = requested.parse().map_err(malformed)?;
     if let Some(pattern) = &token.node_pattern
         && !pattern.parse::<NameGlob>().is_ok_and(|glob| glob.matches(requested.as_str()))
     {
-        return Err(Refusal::Malformed(format!(
+        return Err(EnrolRefusal::Malformed(format!(
             "the join token is for nodes named {pattern}, and this is {requested}"
         )));
     }
     match &token.node_id {
-        Some(bound) if *bound != requested => Err(Refusal::OtherNode { bound: bound.clone(), requested }),
+        Some(bound) if *bound != requested => {
+            Err(EnrolRefusal::OtherNode { bound: bound.clone(), requested })
+        }
         Some(_) | None => Ok(requested),
     }
 }
 
 /// Parses the address that a joining node advertises, which must be fit to dial or be `OUTBOUND_ONLY`.
-fn parse_advertised(text: &str) -> Result<SocketAddr, Refusal> {
+fn parse_advertised(text: &str) -> Result<SocketAddr, EnrolRefusal> {
     let malformed = |reason: String| {
-        Refusal::Malformed(format!("the address {:?} cannot be dialled: {reason}", sanitize(text)))
+        EnrolRefusal::Malformed(format!("the address {:?} cannot be dialled: {reason}", sanitize(text)))
     };
     let address: SocketAddr =
         text.parse().map_err(|_| malformed("it is not of the form ip:port".to_owned()))?;

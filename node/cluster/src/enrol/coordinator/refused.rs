@@ -2,7 +2,7 @@
 //! this coordinator has refused. The refused nodes may be behind NAT or unable to start, and so cannot report it themselves.
 
 use super::{certificate_of, is_present};
-use crate::enrol::{RenewError, refusal::Refusal};
+use crate::enrol::{RenewError, refusal::EnrolRefusal};
 use p2p_auth::revocation::Revocations;
 use p2p_gossip::engine::View;
 use p2p_identity::{NodeIdentity, PeerCertificate};
@@ -42,10 +42,10 @@ impl RefusedRenewals {
     pub(super) fn record(
         &mut self,
         presented: &PeerCertificate,
-        refusal: &Refusal,
+        refusal: &EnrolRefusal,
         observed_not_before: u64,
     ) {
-        if !matches!(refusal, Refusal::Superseded(_) | Refusal::TooOld { .. }) {
+        if !matches!(refusal, EnrolRefusal::Superseded(_) | EnrolRefusal::TooOld { .. }) {
             return;
         }
         let node = &presented.spiffe.name;

@@ -6,7 +6,7 @@
 use super::{Enrolment, blocking, certify, lock};
 use crate::enrol::{
     observed::ObservedCertificate,
-    refusal::Refusal,
+    refusal::EnrolRefusal,
     token::{Base64, NewestCertificate, hash},
 };
 use p2p_identity::{
@@ -59,12 +59,12 @@ impl Enrolment {
     ///
     /// # Errors
     ///
-    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
+    /// Every refusal is logged and counted here; the caller receives [`EnrolRefusal::to_fault`].
     pub async fn renew(
         self: &Arc<Self>,
         request: RenewRequest,
         on_restored: impl FnOnce(),
-    ) -> Result<Enrolled, Refusal> {
+    ) -> Result<Enrolled, EnrolRefusal> {
         let now = UnixTime::now();
         let presented = request.presented.as_deref();
         let attempt = |newer_key| {
@@ -75,7 +75,7 @@ impl Enrolment {
         let mut result = self.charge_and_issue(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
         // A host that was restored from a snapshot presents a superseded key, and gets a second attempt if the newer key is
         // lost.
-        if let (Err(Refusal::Superseded(_)), Some(presented)) = (&result, presented)
+        if let (Err(EnrolRefusal::Superseded(_)), Some(presented)) = (&result, presented)
             && let Some(until) = self.workers.lost_until(presented).await
         {
             label = "restored";
@@ -91,8 +91,8 @@ impl Enrolment {
     ///
     /// # Errors
     ///
-    /// Every refusal is logged and counted here; the caller receives [`Refusal::to_fault`].
-    pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, Refusal> {
+    /// Every refusal is logged and counted here; the caller receives [`EnrolRefusal::to_fault`].
+    pub async fn recover(self: &Arc<Self>, request: RecoverRequest) -> Result<Enrolled, EnrolRefusal> {
         let from = request.from;
         // The certificate is only parsed here; `recover_blocking` verifies it.
         let unverified = request.chain.first().and_then(|der| PeerCertificate::parse(der).ok());
@@ -111,14 +111,14 @@ impl Enrolment {
         self: &Arc<Self>,
         from: IpAddr,
         consult_about: Option<&PeerCertificate>,
-        work: impl FnOnce(&Self) -> Result<Vec<Vec<u8>>, Refusal> + Send + 'static,
-    ) -> Result<Vec<Vec<u8>>, Refusal> {
+        work: impl FnOnce(&Self) -> Result<Vec<Vec<u8>>, EnrolRefusal> + Send + 'static,
+    ) -> Result<Vec<Vec<u8>>, EnrolRefusal> {
         self.charge(from)?;
         if let Some(certificate) = consult_about {
             self.workers.consult(&self.replication, &certificate.spiffe.name).await;
         }
         let this = self.clone();
-        blocking(move || work(&this)).await.map_err(|_| Refusal::Interrupted)?
+        blocking(move || work(&this)).await.map_err(|_| EnrolRefusal::Interrupted)?
     }
 
     /// Counts and logs the `result` of a renewal or recovery, and builds the response. `label` names a success. A
@@ -128,8 +128,8 @@ impl Enrolment {
         label: &'static str,
         from: IpAddr,
         presented: Option<&PeerCertificate>,
-        result: Result<Vec<Vec<u8>>, Refusal>,
-    ) -> Result<Enrolled, Refusal> {
+        result: Result<Vec<Vec<u8>>, EnrolRefusal>,
+    ) -> Result<Enrolled, EnrolRefusal> {
         let node = presented.map(|certificate| certificate.spiffe.to_string()).unwrap_or_default();
         match result {
             Ok(chain) => {
@@ -163,13 +163,13 @@ impl Enrolment {
         request: &RenewRequest,
         newer_key: NewerKey,
         now: UnixTime,
-    ) -> Result<Vec<Vec<u8>>, Refusal> {
+    ) -> Result<Vec<Vec<u8>>, EnrolRefusal> {
         if request.forwarded {
-            return Err(Refusal::Forwarded);
+            return Err(EnrolRefusal::Forwarded);
         }
         let presented = request.presented.as_ref().ok_or(TrustError::NoCertificate)?;
-        if !presented.is_in_time(now) {
-            return Err(Refusal::Lapsed(presented.spiffe.clone()));
+        if !presented.is_valid_at(now) {
+            return Err(EnrolRefusal::Lapsed(presented.spiffe.clone()));
         }
         let public_key = proven_key(&request.csr)?;
         self.reissue(presented, &public_key, request.from, newer_key, now)
@@ -181,9 +181,9 @@ impl Enrolment {
         &self,
         request: &RecoverRequest,
         now: UnixTime,
-    ) -> Result<Vec<Vec<u8>>, Refusal> {
+    ) -> Result<Vec<Vec<u8>>, EnrolRefusal> {
         if request.forwarded {
-            return Err(Refusal::Forwarded);
+            return Err(EnrolRefusal::Forwarded);
         }
         let public_key = proven_key(&request.csr)?;
         let trust = self.identity.current().trust();
@@ -208,7 +208,7 @@ impl Enrolment {
         let window = self.policy.recover_window;
         if presented.not_after.as_secs().saturating_add(window.as_secs()) < now.as_secs() {
             let expired_at = presented.not_after.as_secs();
-            return Err(Refusal::TooOld { spiffe: presented.spiffe, expired_at, window });
+            return Err(EnrolRefusal::TooOld { spiffe: presented.spiffe, expired_at, window });
         }
         self.reissue(&presented, &public_key, request.from, NewerKey::MayBeInUse, now)
     }
@@ -221,15 +221,15 @@ impl Enrolment {
         from: IpAddr,
         newer_key: NewerKey,
         now: UnixTime,
-    ) -> Result<Vec<Vec<u8>>, Refusal> {
+    ) -> Result<Vec<Vec<u8>>, EnrolRefusal> {
         let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
             let error = CaError::NotCa(identity.spiffe().to_string());
-            return Err(Refusal::NotHere(self.not_an_issuer(&error).message));
+            return Err(EnrolRefusal::NotHere(self.not_an_issuer(&error).message));
         }
         let node = &presented.spiffe.name;
         if presented.spiffe.role != Role::Worker {
-            return Err(Refusal::NoWorker(presented.spiffe.clone()));
+            return Err(EnrolRefusal::NoWorker(presented.spiffe.clone()));
         }
         self.check_not_evicted(node)?;
         let ca = self.authority.ca(now)?;
@@ -260,7 +260,7 @@ impl Enrolment {
         presented: &PeerCertificate,
         public_key: &[u8],
         newer_key: NewerKey,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), EnrolRefusal> {
         let node = &presented.spiffe.name;
         let published =
             self.published_certificate(node).map(|certificate| NewestCertificate::of(&certificate));
@@ -276,11 +276,11 @@ impl Enrolment {
             && observed.held_since == presented.held_since.as_secs()
             && claim.is_superseded_by(&observed.key_sha256, observed.not_before, observed.held_since)
         {
-            return Err(Refusal::Superseded(node.clone()));
+            return Err(EnrolRefusal::Superseded(node.clone()));
         }
         for other in issued.into_iter().chain(&published) {
             if claim.is_superseded_by(&other.key_sha256, other.not_before, other.held_since) {
-                return Err(Refusal::Superseded(node.clone()));
+                return Err(EnrolRefusal::Superseded(node.clone()));
             }
         }
         Ok(())

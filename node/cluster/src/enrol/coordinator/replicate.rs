@@ -5,11 +5,11 @@
 
 use crate::{
     enrol::{
-        refusal::Refusal,
+        refusal::EnrolRefusal,
         store::TokenStore,
         token::{Redemption, StoredToken},
     },
-    gossip::{Gossip, Revoke},
+    gossip::{Gossip, RevokeRequest},
 };
 use futures_util::future::try_join_all;
 use p2p_auth::revocation::{Revocations, table::JOIN_TOKEN_PREFIX};
@@ -33,7 +33,7 @@ const CATCH_UP_TIMEOUT_NO_MEMBERS: Duration = Duration::from_secs(6);
 /// How often a coordinator that has just started checks whether it knows the members.
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 /// After this time, a coordinator would have forgotten the members that it has not heard from since its start.
-const ALONE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+const TRUST_VIEW_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many characters of a key's hash an entry has, so that the longest node id fits beside them.
 const KEY_CHARS: usize = 22;
 const REVOKED: &str = "revoked";
@@ -75,13 +75,13 @@ impl Replication {
 
     /// Waits until the token's state is up to date. This applies after every start, since a coordinator cannot know whether its
     /// disk was restored.
-    pub(super) async fn catch_up(&self, id: TokenId) -> Result<(), Refusal> {
+    pub(super) async fn catch_up(&self, id: TokenId) -> Result<(), EnrolRefusal> {
         let Some(start) = self.start.get().filter(|start| start.loaded_tokens.contains(&id)) else {
             return Ok(());
         };
         match timeout_at(start.catch_up_deadline, start.gossip.revocations_compared()).await {
             Ok(true) => {}
-            Ok(false) => return Err(Refusal::Interrupted),
+            Ok(false) => return Err(EnrolRefusal::Interrupted),
             Err(_elapsed) => {
                 p2p_types::warn!(token.id = %id, "no member has responded since the start; using the join token's stored state");
             }
@@ -105,7 +105,7 @@ impl Replication {
     }
 
     /// Whether `node` was a member before this start, and the view has none of the members of that time; never after
-    /// [`ALONE_AFTER`]. Hosts that have joined meanwhile are ignored, since they know no more than this coordinator.
+    /// [`TRUST_VIEW_AFTER`]. Hosts that have joined meanwhile are ignored, since they know no more than this coordinator.
     pub(super) fn is_cut_off_from(&self, node: &NodeId, view: &View) -> bool {
         let Some(start) = self.start.get() else { return false };
         start.saved_names.contains(node)
@@ -147,7 +147,8 @@ impl Replication {
     ) {
         let Some(gossip) = self.gossip() else { return };
         let append = async {
-            try_join_all(missing.await?.into_iter().map(|entry| gossip.revoke(Revoke::Entry(entry)))).await
+            try_join_all(missing.await?.into_iter().map(|entry| gossip.revoke(RevokeRequest::Entry(entry))))
+                .await
         };
         if let Err(error) = append.await {
             p2p_types::warn!(token.id = %id, %error, "join token's state not replicated; a restore could undo it");
@@ -176,9 +177,9 @@ impl Replication {
     }
 }
 
-/// Whether [`ALONE_AFTER`] has passed since `time`.
+/// Whether [`TRUST_VIEW_AFTER`] has passed since `time`.
 fn is_long_ago(time: Instant) -> bool {
-    time.elapsed() >= ALONE_AFTER
+    time.elapsed() >= TRUST_VIEW_AFTER
 }
 
 /// The text with which all log entries of `token` begin.

@@ -1,7 +1,7 @@
 //! When a join token with a name pattern may give a worker's name to a new host.
 
 use super::{Enrolment, certificate_of, is_present};
-use crate::enrol::{refusal::Refusal, store::TokenStore};
+use crate::enrol::{refusal::EnrolRefusal, store::TokenStore};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_identity::{UnixTime, Validity};
 use p2p_proto::v1::MemberState;
@@ -45,11 +45,11 @@ pub(super) fn check_reusable(
     store: &TokenStore,
     node: &NodeId,
     now: UnixTime,
-) -> Result<NameHistory, Refusal> {
-    let taken = |holder: String| Refusal::NodeIdTaken { node: node.clone(), holder };
+) -> Result<NameHistory, EnrolRefusal> {
+    let taken = |holder: String| EnrolRefusal::NodeIdTaken { node: node.clone(), holder };
     let newest = store.newest(node);
     if newest.is_some_and(|newest| newest.coordinator) {
-        return Err(Refusal::CoordinatorsId(node.clone()));
+        return Err(EnrolRefusal::CoordinatorsId(node.clone()));
     }
     let view = enrolment.view.borrow().clone();
     let member = view.members.get(node).map(|member| &**member);

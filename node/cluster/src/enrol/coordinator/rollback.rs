@@ -4,7 +4,7 @@
 use super::{is_present, replicate::Replication};
 use crate::enrol::observed::{ObservedCertificate, ObservedCertificates};
 use futures_util::future::join_all;
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_gossip::engine::View;
 use p2p_identity::{IdentityStore, NodeIdentity, PeerCertificate};
 use p2p_peer::{PeerPool, dial};
@@ -171,6 +171,7 @@ async fn fetch_newest(
 async fn certificate_at(address: SocketAddr, own: &NodeIdentity) -> Option<PeerCertificate> {
     // A pooled connection or a resumed session could present a certificate from before a renewal.
     let config = own.anonymous_client_config().ok()?;
-    let connection = timeout(STEP_TIMEOUT, dial(address, config, &Live::default())).await.ok()?.ok()?;
+    let connection =
+        timeout(STEP_TIMEOUT, dial(address, config, &LiveConnections::default())).await.ok()?.ok()?;
     connection.peer_certificate().cloned()
 }

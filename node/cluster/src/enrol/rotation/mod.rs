@@ -21,7 +21,7 @@ use p2p_identity::{
     Anchors, IdentityStore, Reloaded, UnixTime, Usage,
     bundle::{Bundle, RootKey, leads_to, leads_to_for},
     pem,
-    rotation::{self as files, StepError},
+    rotation::{self as files, RotationStepError},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::{RotateCaStatus, RotationStep};
@@ -112,7 +112,7 @@ pub(crate) enum RotationError {
     Inherit(Fault),
     /// A step failed.
     #[error(transparent)]
-    Step(#[from] StepError),
+    Step(#[from] RotationStepError),
     /// The state could not be written.
     #[error(transparent)]
     State(#[from] PersistError),
@@ -138,13 +138,13 @@ impl From<p2p_identity::bundle::BundleError> for RotationError {
 
 /// What to do with a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum RotationAction {
     /// Only report the status.
-    Look,
+    Status,
     /// Continue a rotation that was started.
-    GoOn,
+    Resume,
     /// Continue a rotation, or start a new one.
-    Begin,
+    Start,
 }
 
 /// Takes over the revocations of coordinators that are gone or are in the given set. Blocks until that is on disk.
@@ -226,7 +226,7 @@ impl Rotation {
     /// If the rotation cannot continue; steps already done are kept.
     pub async fn run(
         self: &Arc<Self>,
-        action: Action,
+        action: RotationAction,
         forced: BTreeSet<NodeId>,
     ) -> Result<RotateCaStatus, Fault> {
         let this = self.clone();
@@ -258,7 +258,7 @@ impl Rotation {
     /// Carries out `action`, and returns the status after it. Blocks on the disk.
     fn run_blocking(
         &self,
-        action: Action,
+        action: RotationAction,
         forced: &BTreeSet<NodeId>,
         now: UnixTime,
     ) -> Result<RotateCaStatus, RotationError> {
@@ -267,7 +267,7 @@ impl Rotation {
             return Err(RotationError::NoCoordinator(identity.spiffe().name.clone()));
         }
         let mut progress = lock(&self.progress);
-        if action == Action::Begin {
+        if action == RotationAction::Start {
             if let Some(node) = forced.iter().find(|node| !self.is_known(node, &progress.state)) {
                 return Err(RotationError::Unknown(node.clone()));
             }
@@ -276,7 +276,7 @@ impl Rotation {
             }
         }
         let Some(mut running) = progress.state.running.clone() else { return Ok(self.status(None, forced)) };
-        if action == Action::Look {
+        if action == RotationAction::Status {
             self.update_readiness(&mut running, now)?;
             return Ok(self.status(Some(&running), forced));
         }
@@ -357,7 +357,7 @@ impl Rotation {
         if let Some(bundle) = self.anchors.bundle() {
             let files = self.identity.files();
             let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
-            if issued.map_err(|error| StepError::Reload(error.into()))? == Reloaded::Replaced {
+            if issued.map_err(|error| RotationStepError::Reload(error.into()))? == Reloaded::Replaced {
                 self.anchors.touch();
             }
         }
@@ -490,7 +490,7 @@ fn is_waiting(running: &RunningRotation, forced: &BTreeSet<NodeId>) -> bool {
 /// The first certificate in `cert_pem`.
 fn parse_root(cert_pem: &str) -> Result<CertificateDer<'static>, RotationError> {
     let certificates = pem::certificates(cert_pem.as_bytes()).map_err(p2p_identity::CaError::from);
-    Ok(certificates.map_err(StepError::from)?.swap_remove(0))
+    Ok(certificates.map_err(RotationStepError::from)?.swap_remove(0))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use crate::enrol::{CaMetrics, CaRenewer};
 use p2p_auth::revocation::Revocations;
 use p2p_gossip::record::{RecordView, Signer};
 use p2p_identity::{
-    AnchorsFile, Ca, Expected, GenerateRequest, IdentityFiles, LeafRequest, Validity,
+    AnchorsFile, Ca, ExpectedIdentity, GenerateRequest, IdentityFiles, LeafRequest, Validity,
     authority::issuer_cert_path, generate,
 };
 use p2p_peer::PeerPool;
@@ -35,7 +35,8 @@ fn load(
         ca_key: at("ca_key.pem"),
     };
     let node_id = node.parse().unwrap();
-    let expected = Expected { node_id, cluster_id: None, coordinator: node == "c", may_stand_alone: false };
+    let expected =
+        ExpectedIdentity { node_id, cluster_id: None, coordinator: node == "c", may_be_standalone: false };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
     let state = StateDirectory::open(directory.join(format!("data-{node}"))).unwrap();
     let anchors = Anchors::new(AnchorsFile::load(&state).unwrap(), identity.clone());
@@ -119,7 +120,7 @@ impl Rig {
         self.view.send_replace(Arc::new(View::from_iter(view)));
     }
 
-    async fn run(&self, action: Action, forced: &[&str]) -> (RotationStep, Vec<String>, u64) {
+    async fn run(&self, action: RotationAction, forced: &[&str]) -> (RotationStep, Vec<String>, u64) {
         let forced = forced.iter().map(|node| node.parse().unwrap()).collect();
         let status = self.rotation.run(action, forced).await.unwrap();
         (status.step(), status.waiting_for, status.serial)
@@ -130,22 +131,29 @@ impl Rig {
 async fn each_step_waits_for_every_member_and_can_be_resumed() {
     let rig = rig();
     let old = rig.ca();
-    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 0));
-    assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Idle, vec![], 0), "nothing begins by itself");
+    assert_eq!(rig.run(RotationAction::Status, &[]).await, (RotationStep::Idle, vec![], 0));
+    assert_eq!(
+        rig.run(RotationAction::Resume, &[]).await,
+        (RotationStep::Idle, vec![], 0),
+        "nothing begins by itself"
+    );
     rig.set_members(&[("a", 0, &old), ("b", 0, &old)]);
     let waiting = |nodes: &[&str]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
-    assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Spreading, waiting(&["a", "b"]), 1));
+    assert_eq!(rig.run(RotationAction::Start, &[]).await, (RotationStep::Spreading, waiting(&["a", "b"]), 1));
     assert_eq!((rig.roots(), rig.ca().cert_pem()), (2, old.cert_pem()), "the old root issues");
 
     let rig = rig.restart();
     rig.set_members(&[("a", 1, &old), ("b", 0, &old)]);
-    assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
+    assert_eq!(rig.run(RotationAction::Start, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
     // Members that the view has forgotten are still waited for.
     rig.set_members(&[("a", 1, &old)]);
-    assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
+    assert_eq!(rig.run(RotationAction::Resume, &[]).await, (RotationStep::Spreading, waiting(&["b"]), 1));
     rig.set_members(&[("a", 1, &old), ("b", 1, &old)]);
-    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Spreading, vec![], 1));
-    assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["a", "b"]), 2));
+    assert_eq!(rig.run(RotationAction::Status, &[]).await, (RotationStep::Spreading, vec![], 1));
+    assert_eq!(
+        rig.run(RotationAction::Resume, &[]).await,
+        (RotationStep::Reissuing, waiting(&["a", "b"]), 2)
+    );
     let new = rig.ca();
     assert_ne!(new.cert_pem(), old.cert_pem());
     let bundle = rig.rotation.anchors.bundle().unwrap();
@@ -154,22 +162,22 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
 
     let rig = rig.restart();
     rig.set_members(&[("a", 2, &new), ("b", 2, &old)]);
-    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
-    assert_eq!(rig.run(Action::GoOn, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
+    assert_eq!(rig.run(RotationAction::Status, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
+    assert_eq!(rig.run(RotationAction::Resume, &[]).await, (RotationStep::Reissuing, waiting(&["b"]), 2));
     assert_eq!(
-        rig.run(Action::Look, &["b"]).await,
+        rig.run(RotationAction::Status, &["b"]).await,
         (RotationStep::Reissuing, vec![], 2),
         "looking does nothing"
     );
-    assert_eq!(rig.run(Action::GoOn, &["b"]).await, (RotationStep::Done, vec![], 3));
+    assert_eq!(rig.run(RotationAction::Resume, &["b"]).await, (RotationStep::Done, vec![], 3));
     assert_eq!(rig.roots(), 1);
     assert!(rig.directory.path().join("certs/ca_key.pem.retired-1").exists());
 
     // And the next one.
     let rig = rig.restart();
-    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 3));
+    assert_eq!(rig.run(RotationAction::Status, &[]).await, (RotationStep::Idle, vec![], 3));
     rig.set_members(&[]);
-    assert_eq!(rig.run(Action::Begin, &[]).await, (RotationStep::Done, vec![], 6));
+    assert_eq!(rig.run(RotationAction::Start, &[]).await, (RotationStep::Done, vec![], 6));
     assert_ne!(rig.ca().cert_pem(), new.cert_pem());
 }
 
@@ -181,25 +189,29 @@ async fn the_old_root_stays_until_what_others_have_revoked_is_signed_here() {
     let rig = rig().restart_with(Box::new(full));
     rig.set_members(&[("gone", 0, &rig.ca())]);
     let forced = BTreeSet::from(["gone".parse().unwrap()]);
-    let fault = rig.rotation.run(Action::Begin, forced).await.unwrap_err();
+    let fault = rig.rotation.run(RotationAction::Start, forced).await.unwrap_err();
     assert!(fault.message.ends_with("no room for what 1 revoked"), "{fault}");
     assert_eq!(rig.roots(), 2);
-    assert_eq!(rig.restart().run(Action::GoOn, &["gone"]).await, (RotationStep::Done, vec![], 3));
+    assert_eq!(rig.restart().run(RotationAction::Resume, &["gone"]).await, (RotationStep::Done, vec![], 3));
 }
 
 #[tokio::test]
 async fn only_the_coordinator_that_holds_the_roots_key_rotates_it() {
     let rig = rig();
     let worker = load(rig.directory.path(), rig.view.subscribe(), "w", nothing());
-    let fault = worker.run(Action::Begin, BTreeSet::new()).await.unwrap_err();
+    let fault = worker.run(RotationAction::Start, BTreeSet::new()).await.unwrap_err();
     assert_eq!(fault.reason, Reason::NotCoordinator);
     assert!(fault.message.starts_with("w is not a coordinator; "), "{fault}");
 
     let key = rig.directory.path().join("certs/ca_key.pem");
     std::fs::rename(&key, rig.directory.path().join("elsewhere")).unwrap();
-    let fault = rig.rotation.run(Action::Begin, BTreeSet::new()).await.unwrap_err();
+    let fault = rig.rotation.run(RotationAction::Start, BTreeSet::new()).await.unwrap_err();
     assert!(fault.message.contains("cannot read"), "{fault}");
-    assert_eq!(rig.run(Action::Look, &[]).await, (RotationStep::Idle, vec![], 0), "nothing was begun");
+    assert_eq!(
+        rig.run(RotationAction::Status, &[]).await,
+        (RotationStep::Idle, vec![], 0),
+        "nothing was begun"
+    );
 }
 
 #[tokio::test]
@@ -211,11 +223,11 @@ async fn an_absent_member_holds_up_a_rotation_for_a_month() {
     };
     let rig = rig();
     rig.set_members(&[("gone", 0, &rig.ca())]);
-    assert_eq!(step(&rig, Action::Begin, 0), RotationStep::Spreading);
+    assert_eq!(step(&rig, RotationAction::Start, 0), RotationStep::Spreading);
     rig.set_members(&[]);
     let rig = rig.restart();
-    assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS), RotationStep::Spreading);
-    assert_eq!(step(&rig, Action::GoOn, REMEMBER_SECONDS + 1), RotationStep::Done);
+    assert_eq!(step(&rig, RotationAction::Resume, REMEMBER_SECONDS), RotationStep::Spreading);
+    assert_eq!(step(&rig, RotationAction::Resume, REMEMBER_SECONDS + 1), RotationStep::Done);
 }
 
 #[tokio::test(start_paused = true)]
@@ -248,11 +260,11 @@ fn a_rotation_is_stalled_after_a_day_without_a_step() {
     let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + seconds));
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
     rig.set_members(&[("w", 0, &rig.ca())]);
-    rig.rotation.run_blocking(Action::Begin, &BTreeSet::new(), now).unwrap();
-    rig.rotation.run_blocking(Action::GoOn, &BTreeSet::new(), after(60)).unwrap();
+    rig.rotation.run_blocking(RotationAction::Start, &BTreeSet::new(), now).unwrap();
+    rig.rotation.run_blocking(RotationAction::Resume, &BTreeSet::new(), after(60)).unwrap();
     let rig = rig.restart();
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS - 1)));
     assert!(rig.rotation.is_stalled(after(STALLED_SECONDS)));
-    rig.rotation.run_blocking(Action::GoOn, &["w".parse().unwrap()].into(), now).unwrap();
+    rig.rotation.run_blocking(RotationAction::Resume, &["w".parse().unwrap()].into(), now).unwrap();
     assert!(!rig.rotation.is_stalled(after(STALLED_SECONDS)));
 }

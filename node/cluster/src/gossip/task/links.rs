@@ -10,7 +10,7 @@ use crate::gossip::{
     skew,
     stream::Streams,
 };
-use p2p_auth::revocation::Live;
+use p2p_auth::revocation::LiveConnections;
 use p2p_gossip::{
     engine::{Engine, HelloMismatch},
     membership::Dial,
@@ -89,7 +89,7 @@ pub(super) struct Links {
     peers_max: usize,
     compression: Option<usize>,
     pool: Arc<PeerPool>,
-    live: Live,
+    live: LiveConnections,
     streams: Streams,
     commands: Commands,
     metrics: GossipMetrics,
@@ -196,7 +196,7 @@ impl Links {
         let clocks = self.open.values().filter_map(|entry| entry.links.back()?.clock_skew);
         self.metrics.skew.set(skew::median(clocks.collect()));
         // The peer's hello has bypassed the engine, but is part of its load.
-        engine.received_elsewhere();
+        engine.count_unhandled_frame();
         engine.connected(now, &peer);
     }
 
@@ -267,7 +267,7 @@ impl Links {
                 continue;
             }
             // The pool also starts a search if it does not know yet.
-            let is_on_lan = self.pool.look_on_lan(node);
+            let is_on_lan = self.pool.probe_on_lan(node);
             let has_direct_stream = entry.links.iter().any(|link| link.dialled && link.via.is_none());
             if is_on_lan && !has_direct_stream {
                 due.push(node.clone());
@@ -357,7 +357,7 @@ impl Links {
                     self.metrics.count_refusal("stalled");
                     entry.links.clear();
                     // Closing the connections frees their queues.
-                    self.live.close_of(to);
+                    self.live.close_node_connections(to);
                 }
                 Capacity::Full => {}
             }
@@ -381,7 +381,7 @@ impl Links {
         if self.was_just_refused(&node) {
             return;
         }
-        engine.dial_begun(now, node.clone(), address);
+        engine.dial_started(now, node.clone(), address);
         self.spawn_dial(engine, Dial { node, address, seeks_relay: true }, Urgency::Urgent);
     }
 

@@ -220,13 +220,13 @@ impl Task {
             Command::DuplicateProbed { listens } => {
                 self.duplicate_probe.finished();
                 if !listens {
-                    engine.rival_stopped(now);
+                    engine.duplicate_stopped(now);
                 }
             }
             Command::BundleProcessed(outcome) => self.bundles.finish(&outcome),
-            Command::ReceivedUnknown => engine.received_elsewhere(),
+            Command::ReceivedUnknown => engine.count_unhandled_frame(),
             Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
-                engine.received_elsewhere();
+                engine.count_unhandled_frame();
                 self.bundles.receive(peer, bundle);
             }
             Command::Received { peer, message, permit } if self.backlog.must_queue(&message) => {
@@ -317,7 +317,7 @@ impl Task {
         self.enforcer.record_comparison(&self.engine);
         self.links.close_idle();
         self.links.prefer_lan(&mut self.engine, now);
-        if let Some(address) = self.engine.rival(self.clock.now()) {
+        if let Some(address) = self.engine.duplicate_address(self.clock.now()) {
             self.duplicate_probe.start(address, &self.commands);
         }
         self.seeds.redial_coordinators(&self.engine);

@@ -98,10 +98,10 @@ impl Publisher {
     /// `seeds_failed` says that all seeds have been dialled in vain.
     pub(super) fn publish_policy(&self, engine: &Engine, seeds_failed: bool) {
         self.policy.send_if_modified(|published| {
-            if published.held == *engine.policy() && published.seeds_failed == seeds_failed {
+            if published.versions == *engine.policy() && published.seeds_failed == seeds_failed {
                 return false;
             }
-            *published = PolicyStatus { held: engine.policy().clone(), seeds_failed };
+            *published = PolicyStatus { versions: engine.policy().clone(), seeds_failed };
             true
         });
     }

@@ -8,12 +8,12 @@ use super::{
     clock::Clock,
 };
 use crate::gossip::{
-    command::{Command, Commands, Enforced, Revoke, RevokeResponder, respond},
+    command::{Command, Commands, Enforced, RevokeRequest, RevokeResponder, respond},
     metrics::GossipMetrics,
-    setup::{GossipSetup, Revoking},
+    setup::{GossipSetup, RevocationSetup},
 };
 use bytes::Bytes;
-use p2p_auth::revocation::{Everything, StoredRevocations};
+use p2p_auth::revocation::{RevocationSnapshot, StoredRevocations};
 use p2p_gossip::{
     engine::Engine,
     membership::LifeId,
@@ -45,7 +45,7 @@ const BUSY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 struct Batches {
     /// The requests for the next batch.
-    waiting: Vec<(Revoke, RevokeResponder)>,
+    waiting: Vec<(RevokeRequest, RevokeResponder)>,
     /// Whether a batch is being written.
     writing: bool,
     /// Whether something was enforced or dropped since the last save.
@@ -90,7 +90,7 @@ pub(super) struct Enforcer {
     admins: RevokedAdmins,
     /// Whether a peer has sent all its revocations since the start.
     compared: watch::Sender<bool>,
-    revoking: Revoking,
+    revoking: RevocationSetup,
     /// This node's life at the start.
     own: LifeId,
     identity: Arc<IdentityStore>,
@@ -123,10 +123,10 @@ impl Enforcer {
 
     /// Restores the revocations from disk without verifying them again: only this user can write there.
     pub(super) fn load(&mut self, engine: &mut Engine) {
-        let StoredRevocations { segments, positions, incomplete } = std::mem::take(&mut self.revoking.kept);
+        let StoredRevocations { segments, positions, incomplete } = std::mem::take(&mut self.revoking.stored);
         engine.load_revocation_positions(&positions);
         if incomplete {
-            engine.miss_revocations();
+            engine.mark_revocations_lost();
         }
         let (entries, refused) = engine.load_revocations(segments);
         for refusal in refused {
@@ -146,7 +146,7 @@ impl Enforcer {
     }
 
     /// Queues a revocation for the next batch. `done` gets its response once the batch is on disk.
-    pub(super) fn revoke(&mut self, engine: &mut Engine, request: Revoke, done: RevokeResponder) {
+    pub(super) fn revoke(&mut self, engine: &mut Engine, request: RevokeRequest, done: RevokeResponder) {
         if let Err(fault) = self.check_request(engine, &request) {
             return respond(done, Err(fault));
         }
@@ -156,7 +156,7 @@ impl Enforcer {
 
     /// Refuses a request if this node is no coordinator, if it hands over an evicted id that may be a coordinator's, or if too
     /// many requests wait already.
-    fn check_request(&self, engine: &Engine, request: &Revoke) -> Result<(), Fault> {
+    fn check_request(&self, engine: &Engine, request: &RevokeRequest) -> Result<(), Fault> {
         let identity = self.identity.current();
         if identity.spiffe().role != Role::Coordinator {
             return Err(Fault::new(
@@ -164,7 +164,7 @@ impl Enforcer {
                 format!("{} is not a coordinator", identity.spiffe().name),
             ));
         }
-        if let Revoke::HandOver { node, .. } = request
+        if let RevokeRequest::HandOver { node, .. } = request
             && engine.is_banned(node)
             && !engine.bans().was_worker(node)
         {
@@ -189,7 +189,7 @@ impl Enforcer {
             return;
         }
         let count = self.batches.waiting.len().min(MAX_ENTRIES);
-        let (requests, waiters): (Vec<Revoke>, Vec<RevokeResponder>) =
+        let (requests, waiters): (Vec<RevokeRequest>, Vec<RevokeResponder>) =
             self.batches.waiting.drain(..count).unzip();
         let now = unix_ms();
         let entries: Vec<Revocation> =
@@ -210,7 +210,7 @@ impl Enforcer {
             self.batches.connections_closed += self.revoke_admins(segment);
         }
         self.batches.writing = true;
-        let stored = self.revoking.writer.keep(segments.clone());
+        let stored = self.revoking.writer.append(segments.clone());
         let commands = self.commands.clone();
         tokio::spawn(async move {
             let result = match stored.await {
@@ -267,21 +267,21 @@ impl Enforcer {
                 .observe(Duration::from_secs((unix_ms() / 1000).saturating_sub(signed_at)));
         }
         self.batches.dirty = true;
-        self.revoking.writer.keep_later(vec![segment]);
+        self.revoking.writer.append_in_background(vec![segment]);
     }
 
     /// Enforces the new set of `banned` nodes and the handovers of ids: refuses their certificates, closes their connections,
     /// and has the records of each reassigned id verified again.
     pub(super) fn enforce_bans(&mut self, engine: &mut Engine, banned: BTreeSet<NodeId>) {
         for node in &banned {
-            self.pool.let_go(node);
+            self.pool.drop_connections_to(node);
         }
         // Handshakes and certificate chains are refused first, so that the connections closed below cannot come back.
         self.identity.bans().set(banned.clone());
         let held_since = engine.bans().held_since().clone();
         let before = self.identity.bans().hand_over(held_since.clone());
         self.batches.connections_closed += self.revoking.table.set_banned(banned);
-        self.batches.connections_closed += self.revoking.table.close_former(&held_since);
+        self.batches.connections_closed += self.revoking.table.close_former_holders(&held_since);
         for (node, since) in &held_since {
             if before.get(node) != Some(since) {
                 engine.verify_again(node);
@@ -297,7 +297,7 @@ impl Enforcer {
         let connections_closed =
             u32::try_from(std::mem::take(&mut self.batches.connections_closed)).unwrap_or(u32::MAX);
         for PendingReceipt { done, all_accepted } in self.batches.receipts.drain(..) {
-            respond(done, Enforced { all: all_accepted, connections_closed });
+            respond(done, Enforced { all_accepted, connections_closed });
         }
     }
 
@@ -317,14 +317,14 @@ impl Enforcer {
         let identity = self.identity.current();
         engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
-        let is_clock_plausible = identity.certificate().is_in_time(UnixTime::now());
+        let is_clock_plausible = identity.certificate().is_valid_at(UnixTime::now());
         let chain = if identity.spiffe().role == Role::Coordinator { Some(self.chain()) } else { None };
-        let changed = is_clock_plausible && engine.tidy_revocations(now, unix_ms, chain.as_deref());
+        let changed = is_clock_plausible && engine.prune_revocations(now, unix_ms, chain.as_deref());
         // A failed save is retried even if nothing has changed since.
         let failed = self.batches.take_save_failure();
         if changed || self.batches.dirty || failed {
             if is_clock_plausible {
-                self.revoking.table.expire(engine.lived_until(now, unix_ms / 1000));
+                self.revoking.table.expire(engine.expiry_time(now, unix_ms / 1000));
             }
             self.batches.dirty = false;
             self.batches.saving = Some(self.revoking.writer.save(self.snapshot(engine)));
@@ -352,8 +352,8 @@ impl Enforcer {
         }
     }
 
-    fn snapshot(&self, engine: &Engine) -> Everything {
-        Everything {
+    fn snapshot(&self, engine: &Engine) -> RevocationSnapshot {
+        RevocationSnapshot {
             segments: engine.revocation_segments(),
             positions: engine.revocation_positions(),
             incomplete: self.revoking.table.is_incomplete(),
@@ -393,7 +393,7 @@ impl Enforcer {
             for notice in unsigned {
                 // Nobody waits for the result.
                 let (done, _) = oneshot::channel();
-                self.revoke(engine, Revoke::Entry(notice.entry(unix_s)), done);
+                self.revoke(engine, RevokeRequest::Entry(notice.entry(unix_s)), done);
             }
         }
     }
@@ -405,11 +405,11 @@ impl Enforcer {
 }
 
 /// The log entry for a request at `now`, in Unix ms. A handover is a readmission that also has `held_since`.
-fn log_entry(engine: &Engine, request: Revoke, now: u64) -> Revocation {
+fn log_entry(engine: &Engine, request: RevokeRequest, now: u64) -> Revocation {
     let (node, readmitted, held_since) = match request {
-        Revoke::Entry(entry) => return entry,
-        Revoke::Node { node, readmit } => (node, readmit, 0),
-        Revoke::HandOver { node, held_since } => (node, true, held_since),
+        RevokeRequest::Entry(entry) => return entry,
+        RevokeRequest::Node { node, readmit } => (node, readmit, 0),
+        RevokeRequest::HandOver { node, held_since } => (node, true, held_since),
     };
     let member = engine.members().get(&node);
     let eviction = NodeEviction {

@@ -56,7 +56,7 @@ impl Expectations {
     }
 
     /// Updates the list from `view`. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
-    pub fn follow(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
+    pub fn update_from(&mut self, view: &View, unix_ms: u64, is_dismissed: impl Fn(&NodeId, Epoch) -> bool) {
         let services_per_member = SERVICES_MAX / view.members.len().max(self.members.len()).max(1);
         for (node, member) in &view.members {
             let saved = self.members.get(node);
@@ -140,7 +140,7 @@ impl Expectations {
         }
     }
 
-    /// The first time after `unix_ms` at which [`Self::follow`] may change the list although its other inputs are the same.
+    /// The first time after `unix_ms` at which [`Self::update_from`] may change the list although its other inputs are the same.
     pub fn next_deadline(&self, unix_ms: u64) -> u64 {
         let overdue_after = millis(self.absent_after);
         let expired_after = millis(PURGE_AFTER) + 1;
@@ -159,7 +159,11 @@ impl Expectations {
 
     /// Marks as down the members that were running before this start and have not been heard from since, according to
     /// `is_unheard`. Returns them.
-    pub fn give_up(&mut self, is_unheard: impl Fn(&NodeId) -> bool, unix_ms: u64) -> Vec<NodeId> {
+    pub fn mark_unheard_as_down(
+        &mut self,
+        is_unheard: impl Fn(&NodeId) -> bool,
+        unix_ms: u64,
+    ) -> Vec<NodeId> {
         let mut down = Vec::new();
         for (node, member) in &mut self.members {
             if member.down_since.is_none() && is_unheard(node) {

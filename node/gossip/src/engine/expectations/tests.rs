@@ -43,7 +43,7 @@ fn follow(
     unix_ms: u64,
 ) {
     expected.absent_after = Duration::from_millis(10 * MINUTE_MS);
-    expected.follow(&View::from_iter(members), unix_ms, |_, _| false);
+    expected.update_from(&View::from_iter(members), unix_ms, |_, _| false);
 }
 
 fn having_seen(members: impl IntoIterator<Item = (NodeId, MemberView)>) -> Expectations {
@@ -55,7 +55,7 @@ fn having_seen(members: impl IntoIterator<Item = (NodeId, MemberView)>) -> Expec
 /// The expectations of a node that starts without peers at `unix_ms`.
 fn restarted(expected: &Expectations, unix_ms: u64) -> Expectations {
     let mut expected = Expectations::new(expected.to_save(&node("own")), unix_ms);
-    expected.give_up(|_| true, unix_ms);
+    expected.mark_unheard_as_down(|_| true, unix_ms);
     follow(&mut expected, [], unix_ms);
     expected
 }
@@ -99,7 +99,7 @@ fn an_earlier_retirement_hides_no_later_start() {
     let (name, later) = member("db", Alive, permanent());
     let mut expected = restarted(&having_seen([(name, MemberView { epoch: Epoch(2), ..later })]), 0);
     let view = View::from_iter([member("db", Left, NodeRecord { retired: true, ..permanent() })]);
-    expected.follow(&view, 0, |_, epoch| epoch <= Epoch(1));
+    expected.update_from(&view, 0, |_, epoch| epoch <= Epoch(1));
     assert!(expected.get(&node("db")).is_some());
 }
 

@@ -10,7 +10,7 @@ use crate::{
         members::neighbours::Neighbours,
     },
     membership::epoch_above,
-    record::{Hash, Heading, Merge, Refusal, Version, digest_entry, hash_of, read_digest_entry},
+    record::{Hash, Heading, Merge, RecordRefusal, Version, digest_entry, hash_of, read_digest_entry},
 };
 use p2p_proto::v1::{DigestEntry, OwnerState, OwnerStates, gossip_message::Kind};
 use p2p_types::{Epoch, MonotonicTime, NodeId};
@@ -104,8 +104,8 @@ impl Dissemination {
                 }
                 Err(refusal) => {
                     received.own_epoch = received.own_epoch.max(own_epoch_required_by(cx, &refusal));
-                    let again = cx.error_budget.record_refusal(now, peer, whole_hash(cx, &state));
-                    cx.output.push_event(Event::Refused { from: peer.clone(), refusal, again });
+                    let is_repeated = cx.error_budget.record_refusal(now, peer, whole_hash(cx, &state));
+                    cx.output.push_event(Event::Refused { from: peer.clone(), refusal, is_repeated });
                     refused += 1;
                     if refused >= MAX_REFUSALS_PER_MESSAGE {
                         break;
@@ -218,16 +218,16 @@ fn was_just_refused(cx: &Context, now: MonotonicTime, state: &OwnerState) -> boo
 
 /// The epoch that this node must reach if a state in its name was refused for its role. Nodes that got that state before ours
 /// ignore what we publish, until ours has a higher epoch.
-fn own_epoch_required_by(cx: &Context, refusal: &Refusal) -> Option<Epoch> {
-    let Refusal::Role { owner, epoch } = refusal else { return None };
+fn own_epoch_required_by(cx: &Context, refusal: &RecordRefusal) -> Option<Epoch> {
+    let RecordRefusal::Role { owner, epoch } = refusal else { return None };
     if owner == cx.node() { Some(epoch_above(*epoch)) } else { None }
 }
 
 /// Merges `state` into the store, unless its owner is evicted.
-fn merge(cx: &mut Context, state: OwnerState, unix_ms: u64) -> Result<Merge, Refusal> {
+fn merge(cx: &mut Context, state: OwnerState, unix_ms: u64) -> Result<Merge, RecordRefusal> {
     let heading = Heading::peek(&state, &cx.cluster)?;
     if cx.is_banned(&heading.owner) {
-        return Err(Refusal::Evicted { owner: heading.owner });
+        return Err(RecordRefusal::Evicted { owner: heading.owner });
     }
     cx.store.merge_with_heading(heading, state, unix_ms, cx.keyring.as_ref())
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     engine::context::Context,
-    record::{Merge, OwnRecords, Refusal, Version},
+    record::{Merge, OwnRecords, RecordRefusal, Version},
 };
 use p2p_types::MonotonicTime;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl OwnState {
         now: MonotonicTime,
         unix_ms: u64,
         mut records: OwnRecords,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, RecordRefusal> {
         records.node.leaving |= self.records.node.leaving;
         if self.sequence > 0 && records == self.records {
             return Ok(false);

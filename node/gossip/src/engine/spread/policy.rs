@@ -14,7 +14,7 @@ const DELAY: Duration = Duration::from_secs(1);
 
 /// A node's version of the policy, and what it knows of other versions.
 #[derive(Clone, Debug, Default)]
-pub struct HeldPolicy {
+pub struct PolicyVersions {
     /// The newest version.
     pub current: Option<Arc<Revision>>,
     /// A former version of this node, which lost to a version that was applied on the other side of a partition.
@@ -28,7 +28,7 @@ pub struct HeldPolicy {
 }
 
 /// Revisions are compared by pointer, which is cheaper than comparing their documents.
-impl PartialEq for HeldPolicy {
+impl PartialEq for PolicyVersions {
     fn eq(&self, other: &Self) -> bool {
         let pointer = |revision: &Option<Arc<Revision>>| revision.as_ref().map(Arc::as_ptr);
         pointer(&self.current) == pointer(&other.current)
@@ -42,7 +42,7 @@ impl PartialEq for HeldPolicy {
 /// This node's copy of the policy, and the state of its exchange with peers.
 #[derive(Debug, Default)]
 pub(crate) struct Replica {
-    state: HeldPolicy,
+    state: PolicyVersions,
     /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
     conflict_noticed_ms: Option<u64>,
     /// When each peer was last sent the document.
@@ -54,7 +54,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn state(&self) -> &HeldPolicy {
+    pub(crate) fn state(&self) -> &PolicyVersions {
         &self.state
     }
 

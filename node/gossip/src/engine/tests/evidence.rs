@@ -19,7 +19,7 @@ fn chain(net: &Net, index: usize, name: &str) -> Vec<(u64, Option<i32>, i32, Rea
 }
 
 fn is_hearsay(reason: &Reason) -> bool {
-    matches!(reason, Reason::Rumour { by } if *by != node("n5"))
+    matches!(reason, Reason::Rumour { reporter } if *reporter != node("n5"))
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn a_refused_node_notifies_a_few_members_which_record_the_reporter() {
         group.nodes[0].receive_accusation(now, &node("n1"), &accusation());
     }
     let address = life("n7", 0, 1007).address;
-    assert_eq!(findings(&mut group.nodes[0]), [Reason::RefusedOther { by: node("n1"), address }]);
+    assert_eq!(findings(&mut group.nodes[0]), [Reason::RefusedOther { reporter: node("n1"), address }]);
 }
 
 #[test]

@@ -160,7 +160,7 @@ fn a_flood_of_gossip_that_this_life_is_down_renews_once_per_delay() {
 
 /// Each life that is down is remembered for a day.
 #[test]
-fn lives_without_end_that_have_all_ended_take_no_more_room_than_one() {
+fn many_ended_lives_of_a_node_take_no_more_memory_than_one() {
     let mut n0 = without_members(life("n0", 0, 1000));
     for round in 0..1_000 {
         let n1 = |later: u64| life("n1", round * 41 + later, 1001);

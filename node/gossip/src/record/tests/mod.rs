@@ -4,7 +4,7 @@ mod compare;
 mod merge;
 mod refusals;
 
-use super::{Merge, OwnRecords, Refusal, Store};
+use super::{Merge, OwnRecords, RecordRefusal, Store};
 use crate::testing::{START_MS, TestKeyring, cluster, node, records};
 use p2p_proto::v1::OwnerState;
 use p2p_types::{Epoch, NodeId};
@@ -13,7 +13,7 @@ fn store() -> Store {
     Store::new(cluster())
 }
 
-fn merge(store: &mut Store, state: OwnerState) -> Result<Merge, Refusal> {
+fn merge(store: &mut Store, state: OwnerState) -> Result<Merge, RecordRefusal> {
     store.merge(state, START_MS, &TestKeyring::of(&node("reader")))
 }
 

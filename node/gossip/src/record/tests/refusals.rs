@@ -2,7 +2,7 @@ use super::{merge, seal, state, store};
 use crate::{
     record::{
         Keyring, MAX_METHODS, MAX_OWNER_BYTES, MAX_OWNERS, MAX_RECORD_BYTES, MAX_RECORDS, MAX_STORE_BYTES,
-        Merge, Refusal, SIGNATURE_CONTEXT,
+        Merge, RecordRefusal, SIGNATURE_CONTEXT,
     },
     testing::{START_MS, TestKeyring, certificate, node, records},
 };
@@ -260,7 +260,7 @@ proptest! {
         let at = at.index(changed.len());
         changed[at] ^= flip;
         *bytes = changed.into();
-        let refusal: Refusal = merge(&mut store(), state).expect_err("refused");
+        let refusal: RecordRefusal = merge(&mut store(), state).expect_err("refused");
         prop_assert!(!refusal.to_string().is_empty());
     }
 

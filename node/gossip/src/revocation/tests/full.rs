@@ -1,7 +1,7 @@
 //! Expired revocations free their room.
 
 use super::{
-    super::{EMPTY_KEPT, MAX_SIGNERS},
+    super::{EMPTY_LOG_RETENTION, MAX_SIGNERS},
     *,
 };
 
@@ -27,7 +27,7 @@ fn a_segment_of_which_little_is_left_is_folded_however_full_it_was() {
 }
 
 #[test]
-fn coordinators_of_which_nothing_is_left_make_room_for_new_ones() {
+fn empty_logs_free_capacity_for_new_coordinators() {
     let (mut store, own) = (store(), node("c0"));
     for number in 0..MAX_SIGNERS {
         let segment = seal(&format!("c{number}"), 7, (1, 1), vec![token("t", NOW + 5)]);
@@ -41,7 +41,7 @@ fn coordinators_of_which_nothing_is_left_make_room_for_new_ones() {
     // A restart does not reset the waiting period.
     let mut restarted = self::store();
     restarted.load_positions(&store.positions(false, empty));
-    let end = empty + EMPTY_KEPT.as_secs();
+    let end = empty + EMPTY_LOG_RETENTION.as_secs();
     restarted.forget_empty(&own, end - 1);
     assert_eq!(restarted.positions(false, end).logs.len(), MAX_SIGNERS);
     restarted.forget_empty(&own, end);

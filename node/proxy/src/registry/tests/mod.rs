@@ -350,7 +350,7 @@ fn the_metrics_of_a_thousand_members_fit_a_scrape() {
     let methods: Vec<_> = registry.table().methods.values().cloned().collect();
     assert_eq!(methods.len(), 300);
     let call = |method: &Arc<Method>| {
-        let guard = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        let guard = method.metrics.begin(RequestRole::Entry, std::time::Instant::now());
         method.metrics.finish(
             &guard,
             tonic::Code::Ok,
@@ -380,12 +380,12 @@ fn a_first_burst_of_faults_has_a_series_that_was_there_before() {
     assert!(has_count(0));
     let method = resolve(&registry, "/shop.Orders/Get").expect("known");
     for (part, code) in [
-        (Part::Entry, tonic::Code::Ok),
-        (Part::Entry, tonic::Code::Unavailable),
-        (Part::Entry, tonic::Code::Internal),
+        (RequestRole::Entry, tonic::Code::Ok),
+        (RequestRole::Entry, tonic::Code::Unavailable),
+        (RequestRole::Entry, tonic::Code::Internal),
         // The caller's own fault, and a failure that the entry node counts.
-        (Part::Entry, tonic::Code::NotFound),
-        (Part::Provider, tonic::Code::Unavailable),
+        (RequestRole::Entry, tonic::Code::NotFound),
+        (RequestRole::Provider, tonic::Code::Unavailable),
     ] {
         let guard = method.metrics.begin(part, std::time::Instant::now());
         method.metrics.finish(
@@ -415,7 +415,7 @@ fn a_method_that_nobody_has_any_more_is_forgotten_and_one_too_many_has_no_name()
     assert!(has_line("p2p_methods 512") && has_line("p2p_methods_unnamed 488"), "{}", text());
     assert!(has_line("p2p_requests_unnamed_total 0"), "{}", text());
     for method in registry.table().methods.values() {
-        let guard = method.metrics.begin(Part::Entry, std::time::Instant::now());
+        let guard = method.metrics.begin(RequestRole::Entry, std::time::Instant::now());
         method.metrics.finish(
             &guard,
             tonic::Code::Ok,

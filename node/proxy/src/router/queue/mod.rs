@@ -39,7 +39,7 @@ use crate::{
     insight::TrackedCall,
     limit::{Limits, Slot, WaitingGuard},
     registry::{Method, Registry},
-    upstream::UpstreamCall,
+    upstream::CallSlot,
 };
 use http::{Extensions, HeaderMap, Request};
 use p2p_auth::{Auth, Caller, access_of};
@@ -163,7 +163,7 @@ impl Queue {
     }
 
     /// Takes the slot that this node has reserved for the call of `caller` with these `headers`, if there is such a slot.
-    pub(super) fn redeem(&self, headers: &HeaderMap, caller: &Caller) -> Option<UpstreamCall> {
+    pub(super) fn redeem(&self, headers: &HeaderMap, caller: &Caller) -> Option<CallSlot> {
         self.reservations.redeem(headers, caller.forwarded_by.as_ref().unwrap_or(self.registry.node()))
     }
 
@@ -233,7 +233,7 @@ impl Queue {
         mut blocked: Option<BlockedDispatch>,
     ) -> RoutingResult {
         loop {
-            let Some(request) = queued.replay.again() else {
+            let Some(request) = queued.replay.rewind() else {
                 return blocked.expect("a request is whole until it is sent").result;
             };
             let wait_reason = blocked.as_ref().map(|blocked| blocked.wait_reason.clone());

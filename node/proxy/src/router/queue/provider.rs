@@ -4,7 +4,7 @@ use super::{Queue, reservations::Reservation};
 use crate::{
     endpoint::Transport,
     router::{RouteSettings, Router, dispatch::Dispatch},
-    upstream::{QueueTicket, Seniority},
+    upstream::{QueueTicket, TicketPriority},
 };
 use futures_util::{Stream, StreamExt as _, future, stream};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
@@ -35,7 +35,7 @@ impl Queue {
         call: Dispatch<'_>,
         route: &RouteSettings,
         target: Option<&NodeId>,
-        seniority: Seniority,
+        priority: TicketPriority,
     ) -> TicketOutcome<Reservation> {
         let mut changes = self.registry.local_changes();
         let mut endpoints = call.candidates(route, target);
@@ -51,7 +51,7 @@ impl Queue {
             return TicketOutcome::declined();
         }
 
-        let mut ticket = QueueTicket::present(instances, seniority);
+        let mut ticket = QueueTicket::present(instances, priority);
         let slot = tokio::select! {
             biased;
             // A drain or a failed health check may have changed the instances.
@@ -100,7 +100,7 @@ impl Queue {
             deadline: None,
             queue_context: None,
         };
-        self.await_slot(call, &route, None, Seniority { has_closed: ticket.has_closed, arrived }).await
+        self.await_slot(call, &route, None, TicketPriority { has_closed: ticket.has_closed, arrived }).await
     }
 
     /// The caller of a forwarded call of `path` with the credentials of `ticket`.

@@ -1,7 +1,7 @@
 //! The slots that this node has reserved for calls that are on their way.
 
 use super::QUEUED;
-use crate::upstream::UpstreamCall;
+use crate::upstream::CallSlot;
 use http::HeaderMap;
 use p2p_balancer::backlog::RESERVATION_LIFETIME;
 use p2p_transport::lookup::Lookup as _;
@@ -17,7 +17,7 @@ use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
 #[derive(Debug)]
 struct PendingSlot {
     entry_node: NodeId,
-    slot: UpstreamCall,
+    slot: CallSlot,
     /// Dropping it ends the reservation's timer.
     _timer: oneshot::Sender<()>,
 }
@@ -28,7 +28,7 @@ pub(super) struct Reservations(Mutex<HashMap<NonZeroU64, PendingSlot>>);
 
 impl Reservations {
     /// Reserves `slot` for a call from `entry_node`, for at most [`RESERVATION_LIFETIME`].
-    pub(super) fn reserve(self: &Arc<Self>, slot: UpstreamCall, entry_node: NodeId) -> Reservation {
+    pub(super) fn reserve(self: &Arc<Self>, slot: CallSlot, entry_node: NodeId) -> Reservation {
         let id: NonZeroU64 = rand::random();
         let (_timer, ended) = oneshot::channel();
         lock(&self.0).insert(id, PendingSlot { entry_node, slot, _timer });
@@ -41,7 +41,7 @@ impl Reservations {
     }
 
     /// Takes the slot that the `headers` of a call from `entry_node` name, if the slot is still reserved for it.
-    pub(super) fn redeem(&self, headers: &HeaderMap, entry_node: &NodeId) -> Option<UpstreamCall> {
+    pub(super) fn redeem(&self, headers: &HeaderMap, entry_node: &NodeId) -> Option<CallSlot> {
         let id = headers.value(QUEUED)?.to_str().ok()?.parse().ok()?;
         match lock(&self.0).entry(id) {
             Entry::Occupied(entry) if entry.get().entry_node == *entry_node => Some(entry.remove().slot),

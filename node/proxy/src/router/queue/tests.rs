@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    limit::{RateClass, Weight},
+    limit::{CallClass, RateClass},
     registry::testing::host_orders,
 };
 use futures_util::FutureExt as _;
@@ -173,7 +173,7 @@ async fn a_call_stays_in_the_queue_while_its_client_uses_half_of_its_limit() {
     let entry = EntryNode::new();
     host_orders(&entry.queue.registry, StreamingKind::Unary, ServiceState::Serving);
     let limits = entry.queue.limits.get().unwrap();
-    let enter = || limits.enter(Weight::Client, RateClass::Grpc, &entry.caller).unwrap();
+    let enter = || limits.enter(CallClass::Client, RateClass::Grpc, &entry.caller).unwrap();
     let (_running, _own) = (enter(), enter());
     let refusal = entry.waiting_call().await.unwrap_err();
     assert!(refusal.message.contains("half of calls_per_client_max"), "{refusal}");

@@ -7,7 +7,7 @@ use super::{Queue, provider::TicketOutcome, reservations::Reservation, wait_queu
 use crate::{
     registry::Endpoint,
     router::{RouteSettings, dispatch::Dispatch},
-    upstream::Seniority,
+    upstream::TicketPriority,
 };
 use http::{HeaderMap, HeaderName, header::AUTHORIZATION};
 use p2p_auth::PRINCIPAL;
@@ -50,7 +50,7 @@ impl Queue {
         // Only the oldest calls of a queue send tickets.
         queue_entry.await_admission().await;
         let arrived = Instant::from_std(call.caller.arrived);
-        let seniority = Seniority { has_closed: queue_entry.position.has_closed, arrived };
+        let priority = TicketPriority { has_closed: queue_entry.position.has_closed, arrived };
         // The providers may change during the wait, so each round looks them up again.
         while let Some(current) = self.current_method(call.method) {
             let call = Dispatch { method: &current, ..call };
@@ -64,7 +64,7 @@ impl Queue {
             };
 
             let TicketOutcome { depth, reservation } =
-                self.present_ticket(call, &route, target, provider, seniority).await;
+                self.present_ticket(call, &route, target, provider, priority).await;
             queue_entry.record_depth(&provider.node, depth);
             // The provider is busy, and takes no tickets.
             if depth == QueueDepth::Busy {
@@ -89,18 +89,18 @@ impl Queue {
         route: &RouteSettings,
         target: Option<&NodeId>,
         provider: &Endpoint,
-        seniority: Seniority,
+        priority: TicketPriority,
     ) -> TicketOutcome<ReservedSlot> {
         if provider.is_peer() {
             let follows_route = route.steers && target.is_none();
-            let ticket = ticket_of(call, follows_route, seniority);
+            let ticket = ticket_of(call, follows_route, priority);
             return match timeout(RESPONSE_TIMEOUT, present_to_peer(call, ticket, provider)).await {
                 Ok(Some(outcome)) => outcome,
                 // The provider cannot be reached, or has not responded in time.
                 Ok(None) | Err(_) => TicketOutcome { depth: QueueDepth::Unavailable, reservation: None },
             };
         }
-        let TicketOutcome { depth, reservation } = self.await_slot(call, route, target, seniority).await;
+        let TicketOutcome { depth, reservation } = self.await_slot(call, route, target, priority).await;
         let reservation = reservation.map(|reservation| ReservedSlot {
             provider: provider.node.clone(),
             id: reservation.id,
@@ -134,17 +134,17 @@ async fn present_to_peer(
 
 /// The ticket for `call`. It carries the credentials, because the provider authorizes a ticket as it would the call.
 /// `follows_route` restricts it to the instances that the route of the policy selects.
-fn ticket_of(call: Dispatch<'_>, follows_route: bool, seniority: Seniority) -> AwaitSlotRequest {
+fn ticket_of(call: Dispatch<'_>, follows_route: bool, priority: TicketPriority) -> AwaitSlotRequest {
     let mut headers = HeaderMap::new();
     call.caller.write_credentials(&mut headers);
     let value_of =
         |name: HeaderName| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
     AwaitSlotRequest {
         method: call.method.info.path.as_wire().to_owned(),
-        age_micros: u64::try_from(seniority.arrived.elapsed().as_micros()).unwrap_or(u64::MAX),
+        age_micros: u64::try_from(priority.arrived.elapsed().as_micros()).unwrap_or(u64::MAX),
         follows_route,
         principal: value_of(PRINCIPAL).into(),
         authorization: value_of(AUTHORIZATION).into(),
-        has_closed: seniority.has_closed,
+        has_closed: priority.has_closed,
     }
 }

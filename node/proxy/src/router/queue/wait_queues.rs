@@ -113,7 +113,7 @@ impl QueueEntry<'_> {
     /// Records the `depth` that `provider` has just sent.
     pub(super) fn record_depth(&self, provider: &NodeId, depth: QueueDepth) {
         if let Some(wait_queue) = lock(&self.wait_queues.by_key).get_mut(self.key) {
-            wait_queue.note(provider, depth, self.wait_queues.now());
+            wait_queue.record_report(provider, depth, self.wait_queues.now());
         }
     }
 

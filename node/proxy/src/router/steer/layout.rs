@@ -176,7 +176,7 @@ impl Layout {
             let InstanceName { node, name } = &self.names[instance];
             [node.as_str(), &**name]
         };
-        let instance = Route::place(key, &self.subsets.members[subset], names, is_healthy)?;
+        let instance = Route::instance_for_key(key, &self.subsets.members[subset], names, is_healthy)?;
         Some(self.locations[instance])
     }
 

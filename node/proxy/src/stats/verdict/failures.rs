@@ -12,7 +12,7 @@ const UNIMPLEMENTED: &str = "UNIMPLEMENTED";
 const FAILING_SHARE: f64 = 0.05;
 
 /// What all rows of a service say about the failures in one of them.
-pub struct Context {
+pub struct FailureContext {
     /// The service has enough recent calls to show that a problem is over.
     pub(super) is_busy: bool,
     /// A call has worked since the last failure. A pool that has reconnected ends no calls, so it is never busy.
@@ -34,7 +34,7 @@ impl Tally {
     }
 }
 
-impl Context {
+impl FailureContext {
     /// Reads the context from the `rows` of one service.
     pub fn of(rows: &[&StatsRow]) -> Self {
         let totals = || rows.iter().filter(|row| Dimension::Service.includes(row));

@@ -9,7 +9,7 @@
 mod failures;
 mod slowness;
 
-pub use failures::Context;
+pub use failures::FailureContext;
 pub(super) use slowness::slow_calls;
 
 use super::{durations::quantile, is_instance};
@@ -45,7 +45,7 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
         row.p50_seconds = quantile(&row.durations, 0.5);
         row.p99_seconds = quantile(&row.durations, 0.99);
     }
-    let context = Context::of(&Vec::from_iter(&rows));
+    let context = FailureContext::of(&Vec::from_iter(&rows));
     let baseline = Baseline::of(&rows);
     for row in &mut rows {
         if let Some(Problem { name, mut evidence }) = problem_of_calls(row, &context, &baseline) {
@@ -63,7 +63,7 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
 
 /// The problem that the calls of `row` show, if it outranks the problem that its node may have reported. A failed check says
 /// most, then failed calls, then any other report, then slow calls.
-fn problem_of_calls(row: &StatsRow, context: &Context, baseline: &Baseline) -> Option<Problem> {
+fn problem_of_calls(row: &StatsRow, context: &FailureContext, baseline: &Baseline) -> Option<Problem> {
     if row.problem == FAILING {
         return None;
     }

@@ -2,7 +2,7 @@
 //! both bodies have ended.
 
 use super::{
-    UpstreamCall,
+    CallSlot,
     hold::Hold,
     upload::{Upload, UploadEnd},
 };
@@ -39,7 +39,7 @@ pub(super) enum RestOfUpload {
 
 /// The resources of an HTTP request, which are released once both bodies have ended.
 pub(super) struct Exchange {
-    pub(super) slot: UpstreamCall,
+    pub(super) slot: CallSlot,
     pub(super) connection: ServerConnection,
     pub(super) upload: Upload,
     pub(super) rest: RestOfUpload,

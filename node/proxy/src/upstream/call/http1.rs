@@ -4,7 +4,7 @@
 //! response becomes the call's response.
 
 use super::{
-    Upstream, UpstreamCall,
+    CallSlot, Upstream,
     exchange::{Exchange, RestOfUpload},
     hold::Hold,
     traffic::AwaitedResponse,
@@ -106,7 +106,7 @@ impl Upstream {
     /// waiting for the response is no sign that the server hangs.
     pub(crate) async fn send_http(
         self: &Arc<Self>,
-        slot: UpstreamCall,
+        slot: CallSlot,
         call: Box<Request<Body>>,
         is_repetition: bool,
         is_long_poll: bool,
@@ -204,7 +204,7 @@ impl Upstream {
         self: &Arc<Self>,
         mut response: Response<Incoming>,
         upgrade: Option<Upgrade>,
-        slot: UpstreamCall,
+        slot: CallSlot,
     ) -> Response<Body> {
         let stream_end = self.stream_end();
         let Some(upgrade) = upgrade else {
@@ -323,7 +323,7 @@ impl Upstream {
 }
 
 /// `body`, which keeps `slot` until it is dropped, so that an upgraded connection stays a call in flight.
-fn keep_slot_with(body: Body, slot: UpstreamCall) -> Body {
+fn keep_slot_with(body: Body, slot: CallSlot) -> Body {
     Body::new(body.map_frame(move |frame| {
         let _captured = &slot;
         frame

@@ -20,11 +20,11 @@ use tokio::{sync::oneshot, time::Instant};
 
 /// A call in flight at the upstream, counted until its response has been read or dropped.
 #[derive(Debug)]
-pub(crate) struct UpstreamCall {
+pub(crate) struct CallSlot {
     pub(super) upstream: Arc<Upstream>,
 }
 
-impl UpstreamCall {
+impl CallSlot {
     /// The slot of a call that the caller has just added to `in_flight`.
     pub(super) fn counted(upstream: &Arc<Upstream>) -> Self {
         upstream.metrics.in_flight.inc();
@@ -44,7 +44,7 @@ impl UpstreamCall {
     }
 }
 
-impl Drop for UpstreamCall {
+impl Drop for CallSlot {
     fn drop(&mut self) {
         let traffic = &self.upstream.traffic;
         self.upstream.metrics.in_flight.dec();
@@ -59,7 +59,7 @@ impl Drop for UpstreamCall {
 
 /// The order of tickets: the smallest value gets the next slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Seniority {
+pub(crate) struct TicketPriority {
     /// See [`p2p_balancer::backlog::Position::has_closed`].
     pub(crate) has_closed: bool,
     /// When the call arrived at its entry node.
@@ -69,13 +69,13 @@ pub(crate) struct Seniority {
 /// The position of a ticket in each of its queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    priority: Seniority,
+    priority: TicketPriority,
     /// Makes the rank unique.
     number: u64,
 }
 
 /// Where the slot of a ticket is sent. The first instance with a free slot takes the sender out, so a ticket gets only one slot.
-type Recipient = Arc<Mutex<Option<oneshot::Sender<UpstreamCall>>>>;
+type Recipient = Arc<Mutex<Option<oneshot::Sender<CallSlot>>>>;
 
 /// A ticket in the queue of one instance.
 struct QueuedTicket {
@@ -86,8 +86,8 @@ struct QueuedTicket {
 
 /// A slot that was taken for a ticket, but not sent to it yet.
 struct SlotGrant {
-    sender: oneshot::Sender<UpstreamCall>,
-    slot: UpstreamCall,
+    sender: oneshot::Sender<CallSlot>,
+    slot: CallSlot,
 }
 
 /// The tickets that wait for a slot of one instance, the oldest first.
@@ -137,7 +137,7 @@ impl TicketQueue {
                 oldest.remove();
                 continue;
             }
-            let slot = UpstreamCall::take(&oldest.get().upstream)?;
+            let slot = CallSlot::take(&oldest.get().upstream)?;
             let sender = recipient.take().expect("checked under the same lock");
             drop(recipient);
             oldest.remove();
@@ -151,12 +151,12 @@ impl TicketQueue {
 pub(crate) struct QueueTicket {
     rank: Rank,
     instances: Vec<Arc<Upstream>>,
-    slot: oneshot::Receiver<UpstreamCall>,
+    slot: oneshot::Receiver<CallSlot>,
 }
 
 impl QueueTicket {
     /// Enters a call with this `priority` into the queues of `instances`.
-    pub(crate) fn present(instances: Vec<Arc<Upstream>>, priority: Seniority) -> Self {
+    pub(crate) fn present(instances: Vec<Arc<Upstream>>, priority: TicketPriority) -> Self {
         static NUMBERS: AtomicU64 = AtomicU64::new(0);
         let rank = Rank { priority, number: NUMBERS.fetch_add(1, Relaxed) };
         let (sender, slot) = oneshot::channel();
@@ -171,7 +171,7 @@ impl QueueTicket {
     }
 
     /// Waits for the slot; `None` if the ticket has no instance.
-    pub(crate) async fn slot(&mut self) -> Option<UpstreamCall> {
+    pub(crate) async fn slot(&mut self) -> Option<CallSlot> {
         (&mut self.slot).await.ok()
     }
 

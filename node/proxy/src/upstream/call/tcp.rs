@@ -1,6 +1,6 @@
 //! The connections of a TCP service: new connections, and connections that resume after a restart.
 
-use super::{StreamEnd, Upstream, UpstreamCall, hang_up};
+use super::{CallSlot, StreamEnd, Upstream, hang_up};
 use crate::{database::Routine, router::AttemptError};
 use http::Response;
 use http_body_util::BodyExt as _;
@@ -27,7 +27,7 @@ pub struct TcpInstance {
 /// Keeps a resumed connection counted as a call in flight at its instance.
 #[derive(Debug)]
 pub struct ConnectionGuard {
-    slot: UpstreamCall,
+    slot: CallSlot,
     end: StreamEnd,
 }
 
@@ -44,7 +44,7 @@ impl Upstream {
     /// connection, and returns the call's response.
     pub(crate) async fn connect_tcp(
         self: &Arc<Self>,
-        slot: UpstreamCall,
+        slot: CallSlot,
         method: &str,
     ) -> Result<impl FnOnce(Body) -> Response<Body> + use<>, Box<AttemptError>> {
         if method != tcp::METHOD {
@@ -74,7 +74,7 @@ impl Upstream {
     /// Counts a connection that was admitted before, so `max_concurrent` does not apply.
     pub(crate) fn connection_guard(self: &Arc<Self>) -> ConnectionGuard {
         self.traffic.in_flight.fetch_add(1, Ordering::Relaxed);
-        ConnectionGuard { slot: UpstreamCall::counted(self), end: self.stream_end() }
+        ConnectionGuard { slot: CallSlot::counted(self), end: self.stream_end() }
     }
 
     /// The kind of database, if its traffic is watched for symptoms that call for a health check.
@@ -127,7 +127,7 @@ impl ConnectionGuard {
     }
 
     /// Whether the instance has yet to pass the check of its `health_url`.
-    pub fn is_barred(&self) -> bool {
+    pub fn refuses_calls(&self) -> bool {
         self.slot.upstream.traffic.refuses_calls.load(Ordering::SeqCst)
     }
 

@@ -115,7 +115,7 @@ async fn a_request_that_breaks_off_is_not_blamed_on_the_process() {
 }
 
 /// An instance with `max_concurrent: 1`, and the call that takes its slot.
-async fn busy_instance() -> (Arc<Upstream>, UpstreamCall) {
+async fn busy_instance() -> (Arc<Upstream>, CallSlot) {
     let mut settings = process().await;
     settings.max_concurrent = NonZeroU32::new(1);
     let channel =
@@ -131,11 +131,11 @@ fn ticket(instances: &[&Arc<Upstream>], age_seconds: u64) -> QueueTicket {
     let arrived = tokio::time::Instant::now() - std::time::Duration::from_secs(age_seconds);
     QueueTicket::present(
         instances.iter().copied().cloned().collect(),
-        Seniority { has_closed: false, arrived },
+        TicketPriority { has_closed: false, arrived },
     )
 }
 
-fn slot_of(ticket: &mut QueueTicket) -> Option<UpstreamCall> {
+fn slot_of(ticket: &mut QueueTicket) -> Option<CallSlot> {
     ticket.slot().now_or_never().flatten()
 }
 
@@ -158,8 +158,8 @@ async fn a_free_slot_goes_to_the_oldest_ticket_and_to_no_newcomer() {
 #[tokio::test]
 async fn the_ticket_of_a_closed_client_comes_after_younger_ones() {
     let (instance, slot) = busy_instance().await;
-    let seniority = Seniority { has_closed: true, arrived: tokio::time::Instant::now() };
-    let mut closed = QueueTicket::present(vec![instance.clone()], seniority);
+    let priority = TicketPriority { has_closed: true, arrived: tokio::time::Instant::now() };
+    let mut closed = QueueTicket::present(vec![instance.clone()], priority);
     let mut younger = ticket(&[&instance], 0);
     drop(slot);
     assert!(slot_of(&mut closed).is_none());

@@ -2,7 +2,7 @@
 //! definition replaces another.
 
 use super::{counts::CallCounter, slots::TicketQueue};
-use crate::{database::Symptoms, endpoint::moment, stats::hang::Unanswered, upstream::UpstreamId};
+use crate::{database::Symptoms, endpoint::monotonic_time, stats::hang::HangState, upstream::UpstreamId};
 use p2p_transport::count::GuardCount;
 use p2p_types::{MonotonicTime, lock};
 use std::{
@@ -88,16 +88,16 @@ pub(crate) enum StreamEndCause {
 }
 
 fn now() -> MonotonicTime {
-    moment(std::time::Instant::now())
+    monotonic_time(std::time::Instant::now())
 }
 
 /// Detects an HTTP server that hangs, from the requests that callers abandon.
 #[derive(Debug)]
-pub(crate) struct HangDetector(Mutex<Unanswered>);
+pub(crate) struct HangDetector(Mutex<HangState>);
 
 impl Default for HangDetector {
     fn default() -> Self {
-        Self(Mutex::new(Unanswered::since(now())))
+        Self(Mutex::new(HangState::since(now())))
     }
 }
 
@@ -110,7 +110,7 @@ impl HangDetector {
 
     /// Starts anew, after a response or for a new process.
     pub(crate) fn reset(&self) {
-        *lock(&self.0) = Unanswered::since(now());
+        *lock(&self.0) = HangState::since(now());
     }
 
     /// Whether the instance hangs: callers keep giving up, and it has not responded for a while.

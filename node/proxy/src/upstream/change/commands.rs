@@ -3,7 +3,7 @@
 
 use super::{dropped::ChangedSettings, new_provider};
 use crate::{
-    registry::Cause,
+    registry::OverruleCause,
     upstream::{
         Definition, Settings, UpstreamId,
         connection::channel::{self, Channel},
@@ -57,9 +57,9 @@ impl std::fmt::Display for Selector {
 
 /// Who registers an upstream, and on which terms.
 #[derive(Clone, Debug)]
-pub struct Terms {
+pub struct RegistrationTerms {
     /// The caller.
-    pub by: String,
+    pub actor: String,
     /// How long the registration outlasts the last response of the process; `None` for no limit.
     pub lease: Option<Duration>,
     /// Whether the registration is refused if it would drop the health URL of the registration that it replaces.
@@ -140,7 +140,7 @@ impl Candidate {
 struct Registration {
     candidates: Vec<Candidate>,
     settings: Settings,
-    terms: Terms,
+    terms: RegistrationTerms,
     warnings: Vec<String>,
 }
 
@@ -156,11 +156,15 @@ impl AdminCommands {
     }
 
     /// Registers the upstreams that `definition` stands for: all or nothing.
-    pub(crate) async fn add(&self, definition: Definition, terms: Terms) -> Result<Registered, Fault> {
+    pub(crate) async fn add(
+        &self,
+        definition: Definition,
+        terms: RegistrationTerms,
+    ) -> Result<Registered, Fault> {
         let mut warnings = Vec::new();
         let mut candidates = Vec::new();
         for id in self.ids_of(&definition, &mut warnings).await? {
-            if let Some(message) = self.hosting.registry.objection(id.name.as_str()) {
+            if let Some(message) = self.hosting.registry.policy_exclusion(id.name.as_str()) {
                 warnings.push(format!("this node is {message}"));
             }
             let examined = self.examine(&id, &definition.settings).await;
@@ -179,7 +183,7 @@ impl AdminCommands {
     /// Writes `registration` to disk, and then hosts its upstreams.
     async fn commit_registration(self, registration: Registration) -> Result<Registered, Fault> {
         let Registration { candidates, settings, terms, warnings } = registration;
-        let Terms { by: actor, lease, keeps_health_url } = terms;
+        let RegistrationTerms { actor, lease, keeps_health_url } = terms;
         let _change = self.hosting.store.lock().await;
 
         // Checked again, since others may have registered in the meantime.
@@ -341,7 +345,7 @@ impl AdminCommands {
             .admission
             .check_granted(id, settings, is_registered)
             .map_err(|problem| Fault::new(Reason::Denied, problem.to_string()))?;
-        if let Some(Cause::Ignored(line)) = self.hosting.registry.objection(id.name.as_str()) {
+        if let Some(OverruleCause::Ignored(line)) = self.hosting.registry.policy_exclusion(id.name.as_str()) {
             let node = self.hosting.registry.node();
             let name = &id.name;
             let message = format!(
@@ -531,7 +535,7 @@ pub(crate) mod tests {
         upstream::{ServiceFile, Upstreams, call::Upstream},
     };
     use p2p_config::UpstreamConfig;
-    use p2p_identity::{Expected, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
+    use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, IdentityStore, UnixTime, generate};
     use p2p_persist::StateDirectory;
     use p2p_telemetry::Metrics;
     use p2p_types::Role;
@@ -556,7 +560,8 @@ pub(crate) mod tests {
             ca_key: at("ca_key.pem"),
         };
         let node_id = "c".parse().unwrap();
-        let expected = Expected { node_id, cluster_id: None, coordinator: true, may_stand_alone: false };
+        let expected =
+            ExpectedIdentity { node_id, cluster_id: None, coordinator: true, may_be_standalone: false };
         let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
         let directory = StateDirectory::open(home.join("state")).unwrap();
         let file = ServiceFile::load(&directory, &"service_state.json".parse().unwrap()).unwrap();
@@ -620,7 +625,12 @@ pub(crate) mod tests {
             settings.health_url = health_url.map(|url| url.parse().unwrap());
             let definition =
                 Definition { name: "db".parse().ok(), instance: InstanceName::default(), settings };
-            commands.add(definition, Terms { by: "admin".to_owned(), lease: None, keeps_health_url }).await
+            commands
+                .add(
+                    definition,
+                    RegistrationTerms { actor: "admin".to_owned(), lease: None, keeps_health_url },
+                )
+                .await
         };
         register(Some("http://127.0.0.1:9/primary"), true).await.unwrap();
         let refusal = register(None, true).await.unwrap_err();

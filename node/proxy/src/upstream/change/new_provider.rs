@@ -1,7 +1,7 @@
 //! The warnings for a node that begins to provide a service, by a registration or by a reload.
 
 use crate::{
-    registry::{Cause, Registry},
+    registry::{OverruleCause, Registry},
     upstream::{Definition, hosting::Hosting},
 };
 use p2p_types::{ServiceName, advice::quoted};
@@ -46,14 +46,14 @@ pub(in crate::upstream) fn warnings(hosting: &Hosting, configured: &[Definition]
     let registry = &hosting.registry;
     let mut warnings = Vec::new();
     for name in &added {
-        let objection = registry.objection(name.as_str());
+        let objection = registry.policy_exclusion(name.as_str());
         if let Some(cause) = &objection {
             warnings.push(format!(
                 "as a provider of {name}, this node is {cause}; {}",
                 how_to_admit(registry, name)
             ));
         }
-        let gets_calls = !matches!(objection, Some(Cause::Ignored(_)));
+        let gets_calls = !matches!(objection, Some(OverruleCause::Ignored(_)));
         if gets_calls && let Some(shared) = also_provided(registry, name) {
             warnings.push(format!("{shared}; if this is another deployment, give its entry a `namespace`"));
         }

@@ -12,7 +12,7 @@ use p2p_config::{
 };
 use p2p_transport::{
     connection::Connection,
-    liveness::{Liveness, beside},
+    liveness::{Liveness, with_background},
     pool::{Connector, Pool},
 };
 use p2p_types::Protocol;
@@ -191,7 +191,7 @@ async fn replace_silent(pool: Weak<Pool<UpstreamConnector>>, liveness: Arc<Liven
         let _guard = SilenceGuard::new(count);
         pending().await
     };
-    if beside(report_silence, Pool::restore(pool)).await {
+    if with_background(report_silence, Pool::restore(pool)).await {
         liveness.replaced.cancel();
     }
 }

@@ -14,7 +14,7 @@ use p2p_config::{
     service::{SourceAddress, TlsServerName, UpstreamTarget},
 };
 use p2p_transport::{
-    connect::{Host, HostError, dialled},
+    connect::{Host, HostError, check_dial_result},
     connection::Connection,
     read_ahead::ReadAhead,
     settings::Outbound,
@@ -455,7 +455,7 @@ async fn connect_from(
         rustix::net::sockopt::set_tcp_quickack(&socket, false).ok();
         rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).ok();
     }
-    dialled(socket.connect(address).await)
+    check_dial_result(socket.connect(address).await)
 }
 
 fn authority(url: &UpstreamAddress) -> String {

@@ -3,7 +3,7 @@
 
 use p2p_transport::{
     frame_head::{FrameHead, kind::SETTINGS},
-    tap::{Reading, Tap},
+    tap::{ReadHook, Tap},
 };
 use std::{
     io,
@@ -58,7 +58,7 @@ fn foreign_protocol(head: &[u8]) -> Option<&'static str> {
     }
 }
 
-impl Reading for ProtocolDetector {
+impl ReadHook for ProtocolDetector {
     fn poll_read<S: AsyncRead>(
         &mut self,
         stream: Pin<&mut S>,

@@ -21,7 +21,7 @@ use p2p_config::{HealthCheck, UpstreamAddress, service::HealthUrl};
 use p2p_proto::health::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
-use p2p_transport::liveness::beside;
+use p2p_transport::liveness::with_background;
 use p2p_types::{Database, ServiceName};
 use std::{collections::BTreeSet, future::pending, sync::OnceLock, time::Duration};
 use tokio::{
@@ -312,7 +312,7 @@ async fn check_url(url: &HealthUrl, dialler: &Dialler, settings: &Settings) -> R
         drop(tokio::join!(connection, copy));
         pending().await
     };
-    beside(drive, exchange).await
+    with_background(drive, exchange).await
 }
 
 /// The failure of a health URL that responds with `status`, which is not 2xx.

@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use p2p_balancer::{Ejection, instance::Check};
 use p2p_config::{SeedHost, UpstreamAddress};
 use p2p_proto::v1::ServiceState;
-use p2p_transport::liveness::beside;
+use p2p_transport::liveness::with_background;
 use p2p_types::ServiceName;
 use std::{
     collections::BTreeSet,
@@ -52,7 +52,10 @@ impl Watch {
 
     /// Runs until the upstream is replaced or its lease expires. Restarts after a panic.
     pub(crate) async fn run(self) {
-        while AssertUnwindSafe(beside(self.follow_connections(), self.watch())).catch_unwind().await.is_err()
+        while AssertUnwindSafe(with_background(self.follow_connections(), self.watch()))
+            .catch_unwind()
+            .await
+            .is_err()
         {
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -146,7 +149,7 @@ impl Watch {
             return;
         }
         if channel::probe(&upstream.channel, upstream.protocol()).await.is_ok() {
-            endpoint.reached();
+            endpoint.record_reached();
         }
     }
 

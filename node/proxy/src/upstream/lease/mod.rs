@@ -39,7 +39,7 @@ pub struct Deploy {
     /// The upstreams that it deploys.
     pub selectors: Vec<Selector>,
     /// The caller, for the log.
-    pub by: String,
+    pub actor: String,
 }
 
 impl Deploy {
@@ -54,22 +54,22 @@ impl Deploy {
 
 /// The upstreams that a deploy's lease covers, or would cover.
 #[derive(Debug, Default)]
-pub struct Covered {
+pub struct LeaseCoverage {
     /// The services of these upstreams, and the services that the deploy names.
     pub services: BTreeSet<ServiceName>,
     /// The upstreams that the deploy does not name, but that share a process with a named upstream.
     pub shared: Vec<Selector>,
     /// The other leases on those services at this node.
-    pub rivals: Vec<DeployLease>,
+    pub competing_leases: Vec<DeployLease>,
 }
 
 /// The other deploys of the same services, on all hosts.
 #[derive(Debug)]
-pub struct Rivals {
+pub struct Competitors {
     /// Their leases.
     pub leases: Vec<DeployLease>,
     /// Whether no other host provides those services.
-    pub is_alone: bool,
+    pub is_sole_host: bool,
 }
 
 /// The state of a deploy's lease after a request.
@@ -127,10 +127,10 @@ impl Leases {
     }
 
     /// What the lease of `deploy` covers.
-    pub fn covered(&self, deploy: &Deploy) -> Covered {
+    pub fn covered(&self, deploy: &Deploy) -> LeaseCoverage {
         let services = self.hosting.services();
         let subject = self.subject_of(deploy, &services);
-        let mut covered = Covered::default();
+        let mut covered = LeaseCoverage::default();
         // The named services, and the services that share a process with them.
         covered.services.extend(deploy.selectors.iter().map(|selector| selector.name.clone()));
         for (id, hosted) in services.iter() {
@@ -144,9 +144,9 @@ impl Leases {
             if let Some(lease) = hosted.deploy_lease
                 && lease.id != deploy.id
                 && covered.services.contains(&id.name)
-                && !covered.rivals.contains(&lease)
+                && !covered.competing_leases.contains(&lease)
             {
-                covered.rivals.push(lease);
+                covered.competing_leases.push(lease);
             }
         }
         covered
@@ -172,15 +172,17 @@ impl Leases {
     /// # Errors
     ///
     /// A new lease names an upstream that does not exist, or a stored state cannot be changed.
-    pub async fn act(
+    pub async fn perform(
         &self,
         deploy: &Deploy,
         action: LeaseAction,
-        rivals: &Rivals,
+        competitors: &Competitors,
     ) -> Result<LeaseState, Fault> {
         // First the actions that renew the lease, or create it.
         let is_new = match action {
-            LeaseAction::Claim | LeaseAction::Drain => self.renew(deploy, next_ticket(&rivals.leases))?,
+            LeaseAction::Claim | LeaseAction::Drain => {
+                self.renew(deploy, next_ticket(&competitors.leases))?
+            }
             // A deploy that takes its lease again has had its turn, so it does not queue.
             LeaseAction::Renew | LeaseAction::Watch => self.renew(deploy, 0)?,
             LeaseAction::Unspecified
@@ -191,7 +193,7 @@ impl Leases {
             | LeaseAction::FailAndDrain => false,
         };
         let Some(lease) = self.find(deploy) else { return Ok(LeaseState::default()) };
-        let has_turn = lease.has_turn(&rivals.leases, rivals.is_alone, Instant::now());
+        let has_turn = lease.has_turn(&competitors.leases, competitors.is_sole_host, Instant::now());
         // Then the effect on the lease and its upstreams.
         let mut ended = 0;
         match action {
@@ -249,7 +251,7 @@ impl Leases {
             p2p_types::info!(
                 services,
                 phase = phase_name(phase),
-                by = deploy.by,
+                by = deploy.actor,
                 "a deploy's lease has changed"
             );
         }
@@ -300,7 +302,7 @@ impl Leases {
         applies: impl Fn(&Hosted) -> bool + Copy + Send + 'static,
     ) -> Result<(), Fault> {
         for selector in &deploy.selectors {
-            self.commands.change_state_if(selector.clone(), state, deploy.by.clone(), applies).await?;
+            self.commands.change_state_if(selector.clone(), state, deploy.actor.clone(), applies).await?;
         }
         Ok(())
     }

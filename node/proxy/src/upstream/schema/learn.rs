@@ -9,7 +9,7 @@ use super::{
     reflection,
 };
 use crate::{
-    registry::Described,
+    registry::DescribedService,
     upstream::{Settings, connection::channel::Channel, hosting::health::short, problem::Problem},
 };
 use bytes::Bytes;
@@ -37,7 +37,7 @@ static REFLECTED_SCHEMAS: Interner<Schema> = Interner::new();
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Learned {
     /// Empty if the upstream has no schema.
-    pub(crate) services: Arc<[Described]>,
+    pub(crate) services: Arc<[DescribedService]>,
     /// When the connection that delivered the schema was opened. Another process may respond over a later connection.
     pub(crate) connection_opened_at: Option<Instant>,
     /// Why reflection has not delivered the schema, or not all of it.
@@ -64,7 +64,7 @@ pub(crate) async fn learn(
 ) -> Result<Learned, Problem> {
     let mut failure = None;
     let name = &settings.own_name(name);
-    let services: Vec<Described> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
+    let services: Vec<DescribedService> = match (settings.protocol().fixed_methods(), &settings.descriptors) {
         (Some(methods), _) => vec![describe_fixed(name, settings, methods)?],
         (None, Some(encoded)) => {
             let schema = given_schema(encoded).await?;
@@ -91,7 +91,7 @@ pub(crate) async fn learn(
 }
 
 /// What a TCP service offers before its first check. The connections that it already has need that method to resume.
-pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Described> {
+pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<DescribedService> {
     if !settings.protocol().carries_connections() {
         return None;
     }
@@ -101,7 +101,11 @@ pub(crate) fn unchecked(name: &ServiceName, settings: &Settings) -> Option<Descr
 }
 
 /// Describes an HTTP or TCP service, which has the `methods` of its protocol, and no schema.
-fn describe_fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> Result<Described, Problem> {
+fn describe_fixed(
+    name: &ServiceName,
+    settings: &Settings,
+    methods: &[&str],
+) -> Result<DescribedService, Problem> {
     let info = |method: &&str| {
         let path = MethodPath::new(name, method).map_err(|error| Problem::Bounds(error.to_string()))?;
         Ok(MethodInfo {
@@ -111,11 +115,11 @@ fn describe_fixed(name: &ServiceName, settings: &Settings, methods: &[&str]) -> 
         })
     };
     let methods = methods.iter().map(info).collect::<Result<_, Problem>>()?;
-    Ok(Described { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods })
+    Ok(DescribedService { name: name.clone(), schema: Arc::new(Schema::built_in(&[])), methods })
 }
 
 /// `service` with the names that it and its methods have in the cluster.
-fn in_namespace(mut service: Described, settings: &Settings) -> Result<Described, Problem> {
+fn in_namespace(mut service: DescribedService, settings: &Settings) -> Result<DescribedService, Problem> {
     let Some(namespace) = &settings.namespace else { return Ok(service) };
     service.name = settings.full_name(&service.name)?;
     for method in &mut service.methods {
@@ -139,7 +143,7 @@ async fn reflect_all(
     wanted: &ServiceName,
     channel: &Channel,
     failure: &mut Option<Problem>,
-) -> Result<Vec<Described>, Problem> {
+) -> Result<Vec<DescribedService>, Problem> {
     if wanted.package_pattern().is_none() {
         // Not every server lists all that it can describe.
         let Some(service) = reflect(wanted, channel).await? else {
@@ -163,7 +167,7 @@ async fn reflect_all(
             }
             Err(problem) => {
                 *failure = Some(problem);
-                services.push(Described {
+                services.push(DescribedService {
                     name,
                     schema: Arc::new(Schema::built_in(&[])),
                     methods: Vec::new(),
@@ -175,7 +179,7 @@ async fn reflect_all(
 }
 
 /// Describes one service by reflection; `None` if the server does not know it.
-async fn reflect(name: &ServiceName, channel: &Channel) -> Result<Option<Described>, Problem> {
+async fn reflect(name: &ServiceName, channel: &Channel) -> Result<Option<DescribedService>, Problem> {
     let Some(files) = reflection::files(name, channel).await? else { return Ok(None) };
     let schema =
         build(move || REFLECTED_SCHEMAS.try_get(&files.joined(), || files.reflected_schema())).await?;
@@ -210,8 +214,8 @@ async fn build(
     built.map_err(|_| Problem::Descriptors("reading them failed".to_owned()))?
 }
 
-fn describe(name: ServiceName, schema: Arc<Schema>) -> Result<Described, Problem> {
-    Ok(Described { methods: descriptors::methods(&schema, &name)?, name, schema })
+fn describe(name: ServiceName, schema: Arc<Schema>) -> Result<DescribedService, Problem> {
+    Ok(DescribedService { methods: descriptors::methods(&schema, &name)?, name, schema })
 }
 
 fn services_in(schema: &Schema) -> Vec<String> {
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_process_is_asked_ever_less_often() {
+    fn the_schema_of_a_busy_process_is_requested_ever_less_often() {
         let start = Instant::now();
         let mut learned = Learned { busy: Some(start..start), ..Learned::default() };
         let mut request_times = Vec::new();

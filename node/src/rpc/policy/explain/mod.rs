@@ -15,7 +15,7 @@ pub(super) use providers::explain_at_provider;
 
 use crate::{local_node::LocalNode, rpc::members};
 use p2p_auth::{Auth, Caller};
-use p2p_config::Running;
+use p2p_config::RunningConfig;
 use p2p_policy::{Allow, Decision, Policy, Requester, Workload};
 use p2p_proto::v1::{ExplainRequest, ExplainResponse, policy_service_client::PolicyServiceClient};
 use p2p_proxy::{registry::Registry, router::Router};
@@ -34,7 +34,7 @@ pub(crate) struct Explainer {
     pub auth: Arc<Auth>,
     pub registry: Arc<Registry>,
     pub router: Arc<Router>,
-    pub running: Running,
+    pub running: RunningConfig,
 }
 
 impl Explainer {

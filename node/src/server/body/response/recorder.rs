@@ -4,7 +4,7 @@ use http::HeaderMap;
 use p2p_auth::audit::AuditEvent;
 use p2p_proxy::{
     insight::StatsGuard,
-    registry::{Method, MetricsGuard, Part},
+    registry::{Method, MetricsGuard, RequestRole},
     router::TICKETS,
 };
 use p2p_telemetry::{code_label, trace::Span};
@@ -36,7 +36,7 @@ pub(in crate::server) struct CallRecorder {
 
 impl CallRecorder {
     /// Begins to record a call of `method`. `part` says whether this node is its entry node or its provider.
-    pub(in crate::server) fn start(method: Arc<Method>, part: Part, started: Instant) -> Self {
+    pub(in crate::server) fn start(method: Arc<Method>, part: RequestRole, started: Instant) -> Self {
         let mut metrics_guard = method.metrics.begin(part, started.into_std());
         let is_stream = !matches!(method.info.streaming, StreamingKind::Unary | StreamingKind::Unspecified);
         if is_stream {
@@ -84,7 +84,7 @@ impl CallRecorder {
             self.outcome = call_outcome(headers).unwrap_or(self.outcome);
             self.is_deferred = self.outcome == CallOutcome::Overloaded && headers.contains_key(TICKETS);
             if let Some(stats_guard) = &self.stats_guard {
-                stats_guard.note(headers);
+                stats_guard.record_status(headers);
             }
         } else if self.method.protocol().rules().carries_http && p2p_transport::http_call::is_endless(headers)
         {
@@ -97,7 +97,7 @@ impl Drop for CallRecorder {
     fn drop(&mut self) {
         let code = self.code.unwrap_or(Code::Cancelled);
         if let Some(audit_event) = &mut self.audit_event {
-            audit_event.ended(code_label(code));
+            audit_event.set_result(code_label(code));
         }
         let now = Instant::now();
         let outcome = match self.stats_guard.take() {

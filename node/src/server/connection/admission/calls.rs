@@ -3,7 +3,7 @@
 //! - **Idleness.** A connection without calls can be closed, after a timeout or in favour of a new connection.
 //! - **Rapid Reset** (CVE-2023-44487). An HTTP/2 client that cancels each call as soon as it has made it stays below the limit on
 //!   concurrent streams, while the node does the work of starting every call. So each cancellation is recorded here, and
-//!   [`p2p_transport::resets::Resets`] decides when a client has made too many. Its connection is then closed.
+//!   [`p2p_transport::resets::ResetLimiter`] decides when a client has made too many. Its connection is then closed.
 
 use super::table::{CloseReason, OpenConnection};
 use bytes::Bytes;

@@ -29,7 +29,7 @@ use crate::server::{ServerLimits, body::slow_reader::ReadTimers};
 use arc_swap::ArcSwap;
 use p2p_auth::revocation::LiveConnection;
 use p2p_proxy::limit::client_address;
-use p2p_transport::resets::Resets;
+use p2p_transport::resets::ResetLimiter;
 use p2p_types::lock;
 use rustix::process::{Resource, getrlimit};
 use std::{
@@ -108,7 +108,7 @@ impl Admission {
     }
 
     /// Sets the limits for new connections. If more are open already, each new connection replaces the least valuable, as usual.
-    pub(in crate::server) fn limit_to(&self, limits: ServerLimits) {
+    pub(in crate::server) fn set_limits(&self, limits: ServerLimits) {
         self.metrics.publish_limits(&limits);
         self.limits.store(Arc::new(limits));
     }
@@ -136,7 +136,7 @@ impl Admission {
             calls: AtomicU32::new(0),
             keeps_alive: AtomicBool::new(false),
             idle_since: AtomicU64::new(0),
-            resets: Mutex::new(Resets::for_streams(limits.streams)),
+            resets: Mutex::new(ResetLimiter::for_streams(limits.streams)),
             close_reason: Mutex::default(),
             read_timers: ReadTimers::default(),
             closed: CancellationToken::new(),

@@ -2,7 +2,7 @@
 
 use super::Entrance;
 use p2p_auth::revocation::LiveConnection;
-use p2p_transport::resets::Resets;
+use p2p_transport::resets::ResetLimiter;
 use p2p_types::{MonotonicTime, NodeId, lock};
 use std::{
     cmp::Reverse,
@@ -67,7 +67,7 @@ pub(super) struct OpenConnection {
     /// End of the last call, in milliseconds since `opened`; 0 until one has ended.
     pub(super) idle_since: AtomicU64,
     /// The client's recent cancellations.
-    pub(super) resets: Mutex<Resets>,
+    pub(super) resets: Mutex<ResetLimiter>,
     /// Why this node has closed the connection, if it has.
     pub(super) close_reason: Mutex<Option<CloseReason>>,
     pub(super) read_timers: super::ReadTimers,
@@ -101,7 +101,7 @@ impl OpenConnection {
 
     /// Whether the client has presented no credentials.
     pub(super) fn is_anonymous(&self) -> bool {
-        self.live.get().is_some_and(LiveConnection::is_of_nobody)
+        self.live.get().is_some_and(LiveConnection::is_anonymous)
     }
 
     /// Whether the connection was opened with the certificate of `node`.
@@ -129,7 +129,7 @@ impl OpenConnection {
         let now_ms = self.age_ms();
         let now = MonotonicTime::at(Duration::from_millis(now_ms));
         let call_lasted = Duration::from_millis(now_ms.saturating_sub(began_ms));
-        let are_too_many = lock(&self.resets).taken_back(now, call_lasted);
+        let are_too_many = lock(&self.resets).record_cancellation(now, call_lasted);
         if are_too_many {
             self.close(CloseReason::Resets);
         }

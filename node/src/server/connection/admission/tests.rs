@@ -4,8 +4,8 @@ use super::{
     table::{FAIR_IDLE, FAIR_START, PER_NODE},
     *,
 };
-use p2p_auth::revocation::Live;
-use p2p_transport::resets::{AT_ONCE, RESETS_MAX};
+use p2p_auth::revocation::LiveConnections;
+use p2p_transport::resets::{IMMEDIATE_WITHIN, RESETS_MAX};
 use p2p_types::Principal;
 
 pub(in crate::server) fn admission(connections: usize, per_address: usize, opening: usize) -> Arc<Admission> {
@@ -90,7 +90,7 @@ async fn a_full_node_closes_the_longest_idle_connection_without_a_certificate() 
 
 #[tokio::test(start_paused = true)]
 async fn where_all_are_busy_an_anonymous_client_is_closed_and_an_authenticated_one_is_not() {
-    let (admission, live) = (admission(4, 100, 100), Live::default());
+    let (admission, live) = (admission(4, 100, 100), LiveConnections::default());
     let admin = Principal::Certificate("spiffe://c/admin/a".parse().expect("an id"));
     let connect = |address, principal| {
         let permit = admission.admit(address, Entrance::Port).expect("room");
@@ -117,7 +117,7 @@ async fn where_all_are_busy_an_anonymous_client_is_closed_and_an_authenticated_o
 
 #[tokio::test(start_paused = true)]
 async fn in_a_burst_an_anonymous_client_is_closed_once_it_has_its_response() {
-    let (admission, live) = (admission(3, 100, 100), Live::default());
+    let (admission, live) = (admission(3, 100, 100), LiveConnections::default());
     let connect = |principal| {
         let permit = admission.admit(A, Entrance::Port).expect("room");
         permit.mark_established();
@@ -158,7 +158,7 @@ async fn one_address_does_not_use_up_the_limit_of_others_and_members_are_exempt(
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_opens_connections_without_end_keeps_few_of_them_and_others_keep_theirs() {
-    let (admission, live) = (admission(1000, 1000, 1000), Live::default());
+    let (admission, live) = (admission(1000, 1000, 1000), LiveConnections::default());
     let connect = |id: &str| {
         let permit = admission.admit(A, Entrance::Port).expect("room");
         permit.mark_as_member();
@@ -186,7 +186,7 @@ async fn lower_limits_hold_for_connections_that_are_opened_from_then_on() {
     let permits: Vec<Permit> = (0..4).map(|_| admission.admit(A, Entrance::Port).expect("room")).collect();
     permits.iter().for_each(Permit::mark_established);
     tokio::time::advance(FAIR_IDLE).await;
-    admission.limit_to(ServerLimits { connections: 2, ..ServerLimits::clone(&admission.limits()) });
+    admission.set_limits(ServerLimits { connections: 2, ..ServerLimits::clone(&admission.limits()) });
     assert!(!permits.iter().any(is_ended), "who is here stays");
     let _next = admission.admit(B, Entrance::Port).expect("an idle one makes room");
     assert_eq!(permits.iter().filter(|permit| is_ended(permit)).count(), 1);
@@ -201,7 +201,7 @@ async fn a_client_that_cancels_call_after_call_is_closed() {
     );
     node.mark_as_member();
     let long_call = permit.calls().begin();
-    tokio::time::advance(AT_ONCE * 2).await;
+    tokio::time::advance(IMMEDIATE_WITHIN * 2).await;
     for _ in 0..RESETS_MAX {
         drop(permit.calls().begin());
         permit.calls().begin().mark_responded();

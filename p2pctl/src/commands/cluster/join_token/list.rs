@@ -42,7 +42,7 @@ fn table(tokens: &[JoinTokenInfo], detail: Detail, now: i64) -> Table {
     if detail == Detail::Wide {
         header.extend(["SERVICES", "REPLACE", "CREATED", "CREATED BY"]);
     }
-    let mut table = Table::new(&header).yielding(&["USES LEFT", "NODE"]);
+    let mut table = Table::new(&header).with_optional_columns(&["USES LEFT", "NODE"]);
     for token in tokens {
         let mut row: Vec<Cell> = vec![
             token.id.as_str().into(),

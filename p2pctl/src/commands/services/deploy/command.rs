@@ -4,7 +4,7 @@ use super::{descendants::ProcessTree, fleet::StepId, input::CommandInput};
 use crate::{
     error::Failure,
     output::{Output, printable, quoted},
-    signals::Stop,
+    signals::StopSignals,
 };
 use futures_util::future::OptionFuture;
 use p2p_config::format_duration;
@@ -121,14 +121,14 @@ impl RunningCommand {
         mut self,
         input: &mut CommandInput,
         timeout: Option<Duration>,
-        stop: &mut Stop,
+        stop: &mut StopSignals,
     ) -> Result<(), Failure> {
         let command_line = &self.command_line;
         let pipe = self.child.stdin.take();
         let expiry = OptionFuture::from(timeout.map(tokio::time::sleep));
         let failure = tokio::select! {
             biased;
-            () = stop.asked() => interrupted(),
+            () = stop.received() => interrupted(),
             status = self.child.wait() => return match status {
                 Ok(status) if status.success() => Ok(()),
                 Ok(status) => Err(Failure::other(format!("`{command_line}` has failed ({status})"))),

@@ -9,7 +9,7 @@ use crate::{
     },
     error::Failure,
     output::Output,
-    session::{RATE_LIMIT_WAIT, Session, may_pass},
+    session::{RATE_LIMIT_WAIT, Session, is_transient},
 };
 use p2p_client::{CallError, Connection};
 use p2p_config::InstanceName;
@@ -256,7 +256,7 @@ impl Fleet {
         let id = StepId { node_id: node.clone(), instance: args.instance.clone() };
         let host = match self.fetch_step(id, names).await {
             Ok(host) => host,
-            Err(error) if args.all && may_pass(&error) && self.is_gone(node).await => {
+            Err(error) if args.all && is_transient(&error) && self.is_gone(node).await => {
                 return Ok(HostPlan::LeaveOut(LeftOutReason::Gone));
             }
             Err(error) => return Err(error),

@@ -72,7 +72,7 @@ Examples:
 pub(crate) struct DeployArgs {
     /// Names of the services, or the patterns that you registered. Services on the same host are drained
     /// together
-    #[arg(value_name = "NAME", required = true, value_parser = super::name)]
+    #[arg(value_name = "NAME", required = true, value_parser = super::parse_name)]
     names: Vec<ServiceName>,
     /// Deploy to this node instead of the connected node. The requests go through a coordinator
     #[arg(long, value_name = "NODE", conflicts_with = "all")]

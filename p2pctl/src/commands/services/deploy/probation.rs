@@ -7,7 +7,7 @@ use crate::{
     },
     error::Failure,
     output::printable,
-    session::{Session, may_pass},
+    session::{Session, is_transient},
 };
 use p2p_proto::v1::{CallCounts, LeaseAction, ServiceInfo, ServiceState, UpstreamInfo};
 use std::time::{Duration, Instant};
@@ -105,7 +105,7 @@ async fn refresh(enabled: &mut WatchedServices<'_>, session: &Session<'_>) -> Re
     let started_at = Instant::now();
     loop {
         match enabled.refresh().await {
-            Err(error) if may_pass(&error) && started_at.elapsed() < UNREACHABLE_TIMEOUT => {
+            Err(error) if is_transient(&error) && started_at.elapsed() < UNREACHABLE_TIMEOUT => {
                 sleep(POLL_INTERVAL).await
             }
             result => return result.map_err(|error| session.call_failure(&error)),

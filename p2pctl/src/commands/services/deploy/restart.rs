@@ -16,8 +16,8 @@ use crate::{
     },
     error::Failure,
     output::Output,
-    session::{Session, may_pass},
-    signals::Stop,
+    session::{Session, is_transient},
+    signals::StopSignals,
 };
 use p2p_client::ErrorKind;
 use p2p_config::format_duration;
@@ -53,12 +53,12 @@ impl From<Failure> for BadRelease {
 
 /// Awaits `work`, unless p2pctl gets a stop signal first.
 pub(super) async fn unless_stopped<T>(
-    stop: &mut Stop,
+    stop: &mut StopSignals,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        () = stop.asked() => Err(command::interrupted()),
+        () = stop.received() => Err(command::interrupted()),
         result = work => result,
     }
 }
@@ -166,7 +166,7 @@ impl Restart<'_> {
                 Ok(response) => return self.require_lease(&response).map(|()| response),
                 Err(error) => error,
             };
-            if !may_pass(&error) && error.kind() != ErrorKind::NotFound {
+            if !is_transient(&error) && error.kind() != ErrorKind::NotFound {
                 return Err(self.session.call_failure(&error));
             }
             if started_at.elapsed() >= self.args.wait {

@@ -14,7 +14,7 @@ use crate::{
     commands::services::state::{LEASE_TTL, LeaseClient},
     error::{Exit, Failure},
     session::Session,
-    signals::Stop,
+    signals::StopSignals,
 };
 use p2p_proto::v1::LeaseAction;
 use p2p_types::unix::{short, unix_now};
@@ -33,7 +33,7 @@ pub(super) struct Rollout<'a> {
     args: &'a DeployArgs,
     routing: Routing<'a>,
     report: &'a mut DeployReport,
-    stop: Stop,
+    stop: StopSignals,
     input: CommandInput,
     deployed: Vec<DeployStep>,
     /// The instances that a step has dealt with.
@@ -56,7 +56,7 @@ impl<'a> Rollout<'a> {
             args,
             routing,
             report,
-            stop: Stop::listen()?,
+            stop: StopSignals::listen()?,
             // With --all, a host may arrive after the only step.
             input: CommandInput::new(args.all || steps.len() > 1)?,
             deployed: Vec::new(),

@@ -1,7 +1,7 @@
 //! The requests for one lease: at the connected node, or at another through a coordinator.
 
 use super::POLL_INTERVAL;
-use crate::{commands::services::Target, session::may_pass};
+use crate::{commands::services::Target, session::is_transient};
 use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse};
 use p2p_types::NodeId;
@@ -56,7 +56,7 @@ impl LeaseClient {
         let started_at = Instant::now();
         loop {
             match self.send_once(action).await {
-                Err(error) if may_pass(&error) && started_at.elapsed() < LEASE_TTL => {
+                Err(error) if is_transient(&error) && started_at.elapsed() < LEASE_TTL => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 result => return result,

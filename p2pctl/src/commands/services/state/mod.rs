@@ -12,7 +12,7 @@ pub(super) use watched::WatchedServices;
 use super::{Target, with_instance};
 use crate::{
     error::{Exit, Failure, Outcome},
-    output::{Output, confirm, printable, progress::waiting},
+    output::{Output, confirm, printable, progress::with_progress},
     session::Session,
 };
 use clap::Args;
@@ -137,7 +137,7 @@ pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Ou
     let mut result = Ok(());
     if !wait.is_zero() {
         let serving = serving::until_serving(&mut enabled, Instant::now(), wait, session, output);
-        result = waiting("waiting until it serves", serving).await;
+        result = with_progress("waiting until it serves", serving).await;
     }
     print_states(&enabled.services[0], &args.target, &args.node_args, &output.changed(changed))?;
     match result {
@@ -193,12 +193,12 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     }
     let changed = controlled.changed;
     let mut drained = WatchedServices::of_service(&controlled, service);
-    let mut is_idle = waiting(DRAIN_PROGRESS, drained.wait_until_idle(args.wait, session)).await?;
+    let mut is_idle = with_progress(DRAIN_PROGRESS, drained.wait_until_idle(args.wait, session)).await?;
     if args.end_streams && (!is_idle || args.wait.is_zero()) {
         let ended = session.response(controlled.end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));
         let wait = args.wait.min(2 * QUIET_PERIOD);
-        is_idle = waiting(DRAIN_PROGRESS, drained.wait_until_idle(wait, session)).await?;
+        is_idle = with_progress(DRAIN_PROGRESS, drained.wait_until_idle(wait, session)).await?;
     }
     print_states(&drained.services[0], target, &args.node_args, &output.changed(changed))?;
     if is_idle {

@@ -5,7 +5,7 @@ use crate::{
     commands::services::with_instance,
     error::Failure,
     output::{Output, printable},
-    session::{Session, may_pass},
+    session::{Session, is_transient},
 };
 use futures_util::future::join_all;
 use p2p_client::CallError;
@@ -37,7 +37,7 @@ pub(in crate::commands::services) async fn until_serving(
                 readiness.until_known(output).await
             };
             match attempt.await {
-                Err(error) if may_pass(&error) => readiness.unready_reason = error.to_string(),
+                Err(error) if is_transient(&error) => readiness.unready_reason = error.to_string(),
                 result => return result.map_err(|error| session.call_failure(&error)),
             }
             sleep(POLL_INTERVAL).await;

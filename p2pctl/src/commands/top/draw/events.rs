@@ -10,7 +10,7 @@ use super::{
     grid::{Cell, Column, GAP, grid},
     title,
 };
-use crate::commands::cluster::{evidence::change_word, nodes::tone};
+use crate::commands::cluster::{evidence::change_label, nodes::tone};
 use p2p_types::unix;
 use ratatui::buffer::Buffer;
 
@@ -52,7 +52,7 @@ pub(super) fn cells(event: &EventRow, now: i64) -> Vec<Cell> {
         EventKind::Evidence(evidence) => vec![
             Cell::plain(unix::relative(evidence.at.as_ref(), now)),
             Cell::plain(evidence.node_id.as_str()),
-            Cell::new(change_word(evidence), tone(evidence.to())),
+            Cell::new(change_label(evidence), tone(evidence.to())),
             Cell::plain(evidence.reason.as_str()),
         ],
         EventKind::Missed(missed) => vec![

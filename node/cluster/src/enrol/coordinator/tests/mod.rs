@@ -11,8 +11,8 @@ use crate::enrol::{
 };
 use p2p_gossip::record::{RecordView, Signer};
 use p2p_identity::{
-    Expected, GenerateRequest, IdentityFiles, JoinToken, TokenId, TokenSecret, Validity, generate, inspect,
-    pem,
+    ExpectedIdentity, GenerateRequest, IdentityFiles, JoinToken, TokenId, TokenSecret, Validity, generate,
+    inspect, pem,
 };
 use p2p_persist::StateDirectory;
 use p2p_proto::v1::NodeRecord;
@@ -48,8 +48,12 @@ fn load(
         ca_key: at("ca_key.pem"),
     };
     let coordinator = node == "c";
-    let expected =
-        Expected { node_id: node.parse().unwrap(), cluster_id: None, coordinator, may_stand_alone: false };
+    let expected = ExpectedIdentity {
+        node_id: node.parse().unwrap(),
+        cluster_id: None,
+        coordinator,
+        may_be_standalone: false,
+    };
     let identity = Arc::new(IdentityStore::load(files, expected, UnixTime::now()).unwrap());
     let store = TokenStore::load(&StateDirectory::open(directory.join("data")).unwrap()).unwrap();
     let advertised = vec!["10.0.0.1:8001".parse().unwrap()];
@@ -60,7 +64,10 @@ fn load(
         Ok(())
     });
     let revocations = Revocations::new(metrics);
-    Enrolment::new(Issuing { identity, store, view, advertised, policy, revocations, hand_over }, metrics)
+    Enrolment::new(
+        EnrolmentSetup { identity, store, view, advertised, policy, revocations, hand_over },
+        metrics,
+    )
 }
 
 async fn rig() -> Rig {
@@ -389,7 +396,7 @@ async fn only_a_coordinator_with_its_ca_makes_tokens_and_only_within_bounds() {
 }
 
 #[tokio::test]
-async fn tokens_are_bounded_and_those_that_ended_make_room() {
+async fn tokens_are_bounded_and_void_tokens_are_removed_first() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = TokenStore::load(&StateDirectory::open(directory.path()).unwrap()).unwrap();
     let token = |number: u8, uses: u32, expires_at: u64| StoredToken {

@@ -237,7 +237,7 @@ async fn an_id_that_was_handed_over_is_not_had_back_by_renewing_elsewhere() {
 
     let holder = rig.joined(replace()).await;
     let has_lost_it =
-        |certificate: &PeerCertificate| rig.enrolment.identity.bans().banned_of(certificate).is_some();
+        |certificate: &PeerCertificate| rig.enrolment.identity.bans().banned_node_of(certificate).is_some();
     assert!(has_lost_it(&former.certificate), "although both were made within a second");
     assert!(has_lost_it(&elsewhere) && !has_lost_it(&holder.certificate));
     let renewed = rig.renew(&holder.renewal(&key()), at(20)).unwrap();
@@ -267,9 +267,9 @@ async fn an_id_is_usable_after_a_clock_that_was_ahead_has_handed_it_over() {
     let rig = rig().await;
     let (bans, new, now) = (rig.enrolment.identity.bans(), "new".parse::<NodeId>().unwrap(), UnixTime::now());
     bans.hand_over([(new, now.as_secs() + 400 * DAY.as_secs())].into());
-    let has_lost_it = |holder: &Joined| bans.banned_of(&holder.certificate).is_some();
+    let has_lost_it = |holder: &Joined| bans.banned_node_of(&holder.certificate).is_some();
     let first = rig.joined(plain()).await;
-    assert!(!has_lost_it(&first) && first.certificate.is_in_time(now));
+    assert!(!has_lost_it(&first) && first.certificate.is_valid_at(now));
     let second = rig.joined(NewToken { replace: true, ..plain() }).await;
     assert!(has_lost_it(&first) && !has_lost_it(&second));
 }
@@ -303,7 +303,7 @@ async fn an_expired_certificate_is_recovered_within_the_window_and_not_a_second_
     assert_eq!(rig.recover(&node.recovery(&new), too_late), Err("too_old"));
     let recovered = rig.recover(&node.recovery(&new), last).unwrap();
     assert_eq!((&recovered.spiffe, &recovered.grant), (&node.certificate.spiffe, &node.certificate.grant));
-    assert!(recovered.is_in_time(last));
+    assert!(recovered.is_valid_at(last));
     // By a slow clock, the certificate has not expired yet.
     assert!(rig.recover(&node.recovery(&new), UnixTime::now()).is_ok());
 
@@ -359,7 +359,7 @@ async fn an_anonymous_client_learns_nothing_about_a_recovery_and_is_limited() {
         let refusal = rig.enrolment.recover(request).await.unwrap_err();
         assert_matches!(
             refusal,
-            Refusal::Untrusted(
+            EnrolRefusal::Untrusted(
                 TrustError::OtherCa { .. } | TrustError::Signature(_) | TrustError::Certificate(_)
             )
         );

@@ -24,8 +24,8 @@ fn a_refused_state_is_reported_once_and_verified_again_later() {
     for ms in (0..=5_000).step_by(500) {
         receive(&mut engine, at_ms(ms), states(vec![forged.clone()]));
         for event in drain(&mut engine).1 {
-            if let Event::Refused { again, .. } = event {
-                reported.push((ms, again));
+            if let Event::Refused { is_repeated, .. } = event {
+                reported.push((ms, is_repeated));
             }
         }
     }

@@ -89,10 +89,10 @@ fn a_node_that_hears_much_gossip_compares_less_often() {
     }
     let none = RevocationSegments::default();
     engine.receive(at_ms(1_297), START_MS, &n1, Kind::Revocations(none.clone())).expect("taken");
-    engine.received_elsewhere();
+    engine.count_unhandled_frame();
     engine.enforce(at_ms(1_299), START_MS, &n1, none.clone()).expect("taken");
     engine.enforce(at_ms(1_299), START_MS, &node("n0"), none).expect("from itself, so without a frame");
-    engine.received_elsewhere();
+    engine.count_unhandled_frame();
     engine.tick(at_ms(59_999));
     assert_eq!((engine.interval(), engine.load()), (seconds(10), 0.0));
     assert!(engine.next_deadline() <= at_ms(60_000));

@@ -180,14 +180,14 @@ fn small_segments_are_folded_and_everybody_ends_with_the_same() {
         revoke(&mut net, 1, vec![token(&format!("t{number}"))]);
     }
     net.until(secs(3), "all", |net| all_refuse(net, "t199", 1));
-    net.with(1, |engine, now, unix_ms| assert!(engine.tidy_revocations(now, unix_ms, Some(&chain("n1")))));
+    net.with(1, |engine, now, unix_ms| assert!(engine.prune_revocations(now, unix_ms, Some(&chain("n1")))));
     let folded = |net: &Net| {
         net.running()
             .all(|(_, p)| p.engine.revocation_segments().len() == 1 && p.engine.revocation_count() == 200)
     };
     net.until(secs(3), "folded everywhere", folded);
     net.with(1, |engine, now, unix_ms| {
-        assert!(!engine.tidy_revocations(now, unix_ms, Some(&chain("n1"))), "nothing is left to fold");
+        assert!(!engine.prune_revocations(now, unix_ms, Some(&chain("n1"))), "nothing is left to fold");
     });
 }
 
@@ -207,7 +207,7 @@ fn who_has_not_dropped_yet_what_has_expired_is_not_sent_the_rest_without_end() {
         (net.messages - before.0, net.bytes - before.1)
     };
     let idle = in_5_s(&mut net);
-    assert!(net.with(1, |engine, now, unix_ms| engine.tidy_revocations(now, unix_ms, None)), "expired");
+    assert!(net.with(1, |engine, now, unix_ms| engine.prune_revocations(now, unix_ms, None)), "expired");
     let apart = in_5_s(&mut net);
     println!(
         "messages and bytes in 5 s: {idle:?} idle, {apart:?} while only one has dropped what has expired"
@@ -268,7 +268,7 @@ fn lost_revocations_are_restored_from_a_complete_peer() {
         net.start(life(&format!("n{index}"), 0, 1000 + index));
     }
     for index in 0..2 {
-        net.with(index, |engine, _, _| engine.miss_revocations());
+        net.with(index, |engine, _, _| engine.mark_revocations_lost());
     }
     net.until(secs(5), "both join", Net::all_alive);
     net.run(secs(20));
@@ -338,7 +338,7 @@ fn a_clock_that_has_jumped_ahead_forgets_nothing() {
     net.until(secs(3), "all", |net| all_refuse(net, &last, 0));
     let tidy = |net: &mut Net, ahead_ms| {
         net.with(0, |engine, now, unix_ms| {
-            engine.tidy_revocations(now, unix_ms + ahead_ms, Some(&chain("n0")))
+            engine.prune_revocations(now, unix_ms + ahead_ms, Some(&chain("n0")))
         });
         net.with(0, |engine, _, _| engine.revocation_count())
     };

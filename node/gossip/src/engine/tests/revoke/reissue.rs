@@ -80,7 +80,7 @@ fn a_revocation_under_an_expired_number_applies_everywhere() {
         net.crash(0);
         net.run(secs(61) + EXPIRY_GRACE);
         for index in 1..4 {
-            let tidied = net.with(index, |engine, now, unix_ms| engine.tidy_revocations(now, unix_ms, None));
+            let tidied = net.with(index, |engine, now, unix_ms| engine.prune_revocations(now, unix_ms, None));
             assert!(tidied, "expired");
         }
         let restored = start_again(&mut net, backup);
@@ -167,7 +167,7 @@ fn revocations_signed_in_the_future_apply_once_the_clock_is_corrected() {
         });
         net.run(secs(5));
         assert!(!net.processes[1].revoked.contains("early"), "others refuse what was signed in the future");
-        net.with(0, |engine, now, unix_ms| engine.tidy_revocations(now, unix_ms, Some(&chain("n0"))));
+        net.with(0, |engine, now, unix_ms| engine.prune_revocations(now, unix_ms, Some(&chain("n0"))));
         revoke(&mut net, 0, vec![token("in-time")]);
         net.until(secs(3), "both", |net| all_refuse(net, "early", 0) && all_refuse(net, "in-time", 0));
     }
@@ -182,7 +182,7 @@ fn a_large_log_with_new_signatures_reaches_a_node_that_missed_them() {
     net.run(secs(30));
     let renewed = [chain("n0"), chain("n0")].concat();
     net.loss = 1.0;
-    net.with(0, |engine, now, unix_ms| assert!(engine.tidy_revocations(now, unix_ms, Some(&renewed))));
+    net.with(0, |engine, now, unix_ms| assert!(engine.prune_revocations(now, unix_ms, Some(&renewed))));
     net.run(Duration::from_millis(100));
     net.loss = 0.0;
     let is_renewed = |segment: &Arc<RevocationSegment>| segment.certificate_chain == renewed;

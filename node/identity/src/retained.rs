@@ -7,7 +7,7 @@
 use super::{
     certificate::PeerCertificate,
     key::NodeKey,
-    local::{Expected, IdentityFiles, NodeIdentity},
+    local::{ExpectedIdentity, IdentityFiles, NodeIdentity},
     pem,
     write::{IfExists, NewFile, WriteError, write_all},
 };
@@ -66,11 +66,11 @@ pub(super) fn discard_older(files: &IdentityFiles, now: UnixTime) {
 
 /// The newest retained identity whose validity has started, and started later than the validity of `current`. Blocks on the disk.
 pub fn newer_than(files: &IdentityFiles, current: &NodeIdentity, now: UnixTime) -> Option<NodeIdentity> {
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node_id: current.spiffe().name.clone(),
         cluster_id: Some(current.cluster_id().clone()),
         coordinator: false,
-        may_stand_alone: false,
+        may_be_standalone: false,
     };
     let load = |(path, retained): (PathBuf, PeerCertificate)| {
         let files = IdentityFiles { cert: path.clone(), key: path, ..files.clone() };
