@@ -5,7 +5,7 @@
   connection.
 - stalled: as many clients without a certificate, from 100 addresses, which reconnect half a second after they are cut off.
   Meanwhile, a client at another address makes calls, each on a new connection, with and without a certificate. All of them
-  must get a response. There are three runs: connections that stall before TLS, after it, within the request headers and during
+  must be answered. There are three runs: connections that stall before TLS, after it, within the request headers and during
   a call (a quarter each); all during a call; and all before a response that they do not read.
 
 Runs in its own network namespace with these addresses, because connections from loopback addresses do not count towards the
@@ -33,7 +33,7 @@ from harness.process import Trouble, main_with
 NODE, STALLING, CALLING = "10.99.0.1", "10.99.1.1", "10.99.200.1"
 
 
-# Where clients stall: the load's name for it → label for the report.
+# Where clients stall: the load's name for it → words for the report.
 POINTS = {"anywhere": "at four points", "call": "during a call", "answer": "before their response"}
 
 
@@ -58,8 +58,8 @@ def driver(folder, cluster, address, *part):
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def result(load, timeout):
-    out, err = load.communicate(timeout=timeout)
+def result(load, patience):
+    out, err = load.communicate(timeout=patience)
     if load.returncode != 0:
         raise Trouble(f"the load exited with {load.returncode}: {err.strip()[-500:]}")
     return json.loads(out)
@@ -68,15 +68,15 @@ def result(load, timeout):
 def idle(folder, cluster, count):
     node = start(folder, cluster, "idle", connections_max=count + 100)
     load = driver(folder, cluster, node.address, "idle", "--connections", count, "--pid", node.pid)
-    figures = result(load, 60 + count / 20)
-    print(f"{figures['connections']} idle connections: {figures['bytes_each'] / 1e3:.1f} KB each   [<= 40]", flush=True)
+    found = result(load, 60 + count / 20)
+    print(f"{found['connections']} idle connections: {found['bytes_each'] / 1e3:.1f} KB each   [<= 40]", flush=True)
     node.stop()
 
 
 def stalled(folder, cluster, count, seconds, point):
     node = start(folder, cluster, point, bind_address="0.0.0.0", connections_max=count)
-    anonymous = ssl.create_default_context(cafile=cluster.certificate("ca"))
-    callers = {"with a certificate": ("/cluster/nodes", cluster.tls), "as a stranger": ("/livez", anonymous)}
+    stranger = ssl.create_default_context(cafile=cluster.certificate("ca"))
+    callers = {"with a certificate": ("/cluster/nodes", cluster.tls), "as a stranger": ("/livez", stranger)}
     before = node.rss_bytes()
     load = driver(folder, cluster, f"{NODE}:{node.port}", "loris", "--at", point, "--connections", count, "--seconds", seconds,
                   "--source", STALLING)  # fmt: skip
@@ -95,8 +95,8 @@ def stalled(folder, cluster, count, seconds, point):
         most = max(most, node.rss_bytes())
         time.sleep(0.1)
     metrics = node.metrics()
-    figures = result(load, 60)
-    print(f"{count} connections that stall {POINTS[point]} for {seconds:.0f} s, {figures['most_open']} open at once, {figures['cut_off']} cut off:")
+    found = result(load, 60)
+    print(f"{count} connections that stall {POINTS[point]} for {seconds:.0f} s, {found['most_open']} open at once, {found['cut_off']} cut off:")
     for who, times in took.items():
         times.sort()
         print(f"  calls {who}, each on a new connection: {len(times)}, p50 {statistics.median(times) * 1e3:.0f} ms, "

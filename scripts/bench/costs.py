@@ -18,7 +18,7 @@ from pathlib import Path
 
 from harness import h2load, instructions, proxy_pairs, servers
 from harness.http_nodes import ORDINARY_HEADERS
-from harness.instructions import TIMEOUT
+from harness.instructions import PATIENCE
 from harness.nodes import Cluster, Node, binaries, program
 from harness.process import expect, free_ports, main_with
 from harness.proxy_pairs import SERVICE
@@ -53,7 +53,7 @@ def start_nodes(cluster: Cluster, listeners: list[dict[str, str]]) -> list[Node]
     nodes = []
     for name, own in ("entry", {"listeners": listeners}), ("provider", {"services": services}):
         nodes.append(cluster.start(name, settings=own, before=instructions.under_callgrind(cluster, name)))
-        nodes[-1].await_ready(TIMEOUT)
+        nodes[-1].await_ready(PATIENCE)
         nodes[-1].forget_connection()
     cluster.await_serving(len(services))
     cluster.apply(POLICY)
@@ -62,11 +62,11 @@ def start_nodes(cluster: Cluster, listeners: list[dict[str, str]]) -> list[Node]
 
 def send_grpc(cluster: Cluster, address: str, options: list[str], calls: int) -> None:
     load = h2load.Load(cluster.directory, address, 8, 32, None, f"/{SERVICE}/Get", BODY.encode(), options)
-    expect(load.send(calls, load.at, timeout=TIMEOUT)[1], calls * (5 + len(BODY)), "the bytes of the responses")
+    expect(load.send(calls, load.at, patience=PATIENCE)[1], calls * (5 + len(BODY)), "the bytes of the responses")
 
 
 def send_http(port: int, requests: int, reconnects: bool = False, headers: Mapping[str, str] | None = None) -> None:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
         for _ in range(requests):
             connection.request("GET", "/a", headers=headers or {})
             expect(connection.getresponse().read().decode(), BODY, "the response")
@@ -75,7 +75,7 @@ def send_http(port: int, requests: int, reconnects: bool = False, headers: Mappi
 
 
 def send_tcp(port: int, round_trips: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT) as connection, connection.makefile("rb") as replies:
+    with socket.create_connection(("127.0.0.1", port), PATIENCE) as connection, connection.makefile("rb") as replies:
         for _ in range(round_trips):
             connection.sendall(b"PING\r\n")
             expect(replies.readline(), b"+PONG\r\n", "the reply")

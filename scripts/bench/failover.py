@@ -12,7 +12,7 @@ as the previous one knows all providers again, while p2p-client makes calls that
 
 - rolling: --rolling-rate calls per second, for as long as it takes.
 
-Prints the failed calls, the p99 for each half second, measured from when calls were due to include waiting, and for how
+Prints the failed calls, the p99 for each half second, measured from when calls were due so that waiting counts, and for how
 long the p99 was more than twice as high as before. Exit code 1 if a call failed, whatever the
 p99. Standard library only. Takes about two minutes after the build.
 """
@@ -59,7 +59,7 @@ def measure(folder, arguments, how):
 
 
 def roll(folder, arguments):
-    """Restarts every node. Returns the result, and the times at which each was signalled to stop."""
+    """Restarts every node. Returns the result, and the times at which each was told to stop."""
     names = [f"node-{number}" for number in range(1, 6)]
     # The client also enters at workers, which cannot vouch for the name in its certificate.
     access = [{"methods": ["demo.v1.Greeter/*"], "allow": ["authenticated"]}]
@@ -108,23 +108,23 @@ def outcome(load, seconds):
 def report_rolling(result, signalled):
     """Prints the run with restarts and returns its number of failed calls."""
     rows = result["rows"]
-    failed, succeeded = (sum(row[key] for row in rows) for key in ("failed", "answered"))
+    failed, answered = (sum(row[key] for row in rows) for key in ("failed", "answered"))
     at = ", ".join(f"{moment - result['began_unix']:.1f}" for moment in signalled)
     print(f"\nevery node restarted, after {at} s")
-    print(f"  calls        {succeeded} answered, {failed} failed{'' if not failed else ': ' + result['first_failure']}   [0 failed]")
+    print(f"  calls        {answered} answered, {failed} failed{'' if not failed else ': ' + result['first_failure']}   [0 failed]")
     print("  p99 in ms    " + " ".join(f"{row['p99_ms'] or float('nan'):.1f}" for row in rows))
     return failed
 
 
-def report(title, result, signalled):
+def report(words, result, signalled):
     """Prints a run and returns its number of failed calls."""
     rows = result["rows"]
-    failed, succeeded = (sum(row[key] for row in rows) for key in ("failed", "answered"))
+    failed, answered = (sum(row[key] for row in rows) for key in ("failed", "answered"))
     before = [row["p99_ms"] for row in rows if WARMUP <= row["at"] < signalled - EVERY and row["p99_ms"]]
     normal = statistics.median(before)
     high = [row["at"] + EVERY for row in rows if row["at"] + EVERY > signalled and (row["p99_ms"] or 1e9) > 2 * normal]
-    print(f"\n{title}, after {signalled:.1f} s")
-    print(f"  calls        {succeeded} answered, {failed} failed{'' if not failed else ': ' + result['first_failure']}   [0 failed]")
+    print(f"\n{words}, after {signalled:.1f} s")
+    print(f"  calls        {answered} answered, {failed} failed{'' if not failed else ': ' + result['first_failure']}   [0 failed]")
     print(f"  p99 before   {normal:.1f} ms")
     back = max(0.0, max(high, default=signalled) - signalled)
     print(f"  p99 more than twice that until {back:.1f} s after the signal")
@@ -149,9 +149,9 @@ def run():
         else binaries(not arguments.no_build, "--bins", "--example", "greeter", "--example", "bench")
     )
     failed, results = 0, {}
-    for name, title, how in (("kill", "SIGKILL", signal.SIGKILL), ("stop", "SIGTERM", signal.SIGTERM)):
+    for name, words, how in (("kill", "SIGKILL", signal.SIGKILL), ("stop", "SIGTERM", signal.SIGTERM)):
         result, signalled = measure(folder, arguments, how)
-        failed += report(title, result, signalled)
+        failed += report(words, result, signalled)
         results[name] = {"signalled": signalled, **result}
     result, signalled = roll(folder, arguments)
     failed += report_rolling(result, signalled)

@@ -33,14 +33,14 @@ from harness.bench import gossip_storm
 from harness import namespaces
 from harness.bench import own_gossip
 from harness.bench import rival_gossip
-from harness.bench.gossip_answers import OTHERS, GossipResults
+from harness.bench.gossip_answers import OTHERS, Answers
 from harness.nodes import binaries
 from harness.process import main_with
 from harness.bench.record import Run
 
 
-def options(argv=None):
-    """Parses `argv`, or the command line by default."""
+def options(words=None):
+    """Parses `words`, or the command line by default."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="*", default=[16], help="numbers of nodes (default 16)")
     parser.add_argument("--beside", choices=OTHERS, nargs="+", default=[], help="other systems to measure")
@@ -55,7 +55,7 @@ def options(argv=None):
     parser.add_argument("--json", help="file to append the results to (default gossip.jsonl in the target folder)")
     parser.add_argument("--binaries", type=os.path.abspath, metavar="DIR", help="default: a release build")
     parser.add_argument("--no-build", action="store_true", help="use existing release binaries")
-    arguments = parser.parse_args(argv)
+    arguments = parser.parse_args(words)
     if any(number <= arguments.tries for number in arguments.nodes):
         parser.error("--nodes must be greater than --tries")
     return arguments
@@ -67,11 +67,11 @@ def measure(arguments, folder):
     yield {"kind": "versions", "versions": versions}
     for number in arguments.nodes:
         yield {"kind": "gossip", "system": "ours", "nodes": number, **own_gossip.measure(arguments, folder, number)}
-        for name, competitor in others.items():
-            yield {"kind": "gossip", "system": name, "nodes": number, **rival_gossip.measure(competitor(number, arguments.patience), arguments)}
+        for name, rival in others.items():
+            yield {"kind": "gossip", "system": name, "nodes": number, **rival_gossip.measure(rival(number, arguments.patience), arguments)}
     if arguments.storm:
         starts = {"ours": partial(gossip_storm.start_nodes, folder)}
-        starts |= {name: partial(gossip_storm.start_serf, competitor) for name, competitor in others.items()}
+        starts |= {name: partial(gossip_storm.start_serf, rival) for name, rival in others.items()}
         for name, start in starts.items():
             yield {"kind": "gossip", "system": name, "nodes": gossip_storm.NODES, **gossip_storm.measure(start)}
 
@@ -81,10 +81,10 @@ def run():
     folder = arguments.binaries or binaries(not arguments.no_build, "--bins")
     if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
-    record = Run({"gossip": GossipResults()})
-    record.measure(folder, arguments.json or os.path.join(os.path.dirname(folder), "gossip.jsonl"), {"gossip": measure(arguments, folder)})
-    print(f"\n{record.text('gossip', markdown=False)}")
-    return 0 if record.whole else 1
+    found = Run({"gossip": Answers()})
+    found.measure(folder, arguments.json or os.path.join(os.path.dirname(folder), "gossip.jsonl"), {"gossip": measure(arguments, folder)})
+    print(f"\n{found.text('gossip', markdown=False)}")
+    return 0 if found.whole else 1
 
 
 if __name__ == "__main__":

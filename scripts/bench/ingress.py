@@ -33,7 +33,7 @@ def load(cluster: Cluster, pair: Pair, protocol: str = "gRPC") -> Any:
     """Connect takes the envelope for a part of the message, which the service returns unread."""
     generator = h2load.Load(cluster.directory, pair.address, *instructions.AT, method=f"/{SERVICE}/Get")
     generator.command = [argument.replace(MEDIA["gRPC"], MEDIA[protocol]) for argument in generator.command]
-    if generator.send(1, (1, 1), timeout=instructions.TIMEOUT)[1] < h2load.NAME_BYTES:
+    if generator.send(1, (1, 1), patience=instructions.PATIENCE)[1] < h2load.NAME_BYTES:
         raise Trouble(f"the call by {protocol} has failed")
     return generator
 
@@ -79,7 +79,7 @@ def rules(folder: str) -> None:
                 # Under valgrind, it may not spread within the 3 s that p2pctl waits.
                 with contextlib.suppress(Trouble):
                     cluster.p2pctl("policy", "apply", policy(cluster, count))
-                wait_for(partial(both_enforce, cluster), "the policy", instructions.TIMEOUT, 1)
+                wait_for(partial(both_enforce, cluster), "the policy", instructions.PATIENCE, 1)
             print(
                 f"{count} rules: {instructions.counted(load(cluster, pair), pair.processes):,.0f} instructions per call"
             )

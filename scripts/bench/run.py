@@ -23,10 +23,10 @@ import gossip  # noqa: E402
 from harness import namespaces
 import path  # noqa: E402
 import telemetry  # noqa: E402
-from harness.bench.gossip_answers import OTHERS, GossipResults
+from harness.bench.gossip_answers import OTHERS, Answers
 from harness.nodes import binaries
 from harness.process import ROOT, Trouble, main_with
-from harness.bench.record import Run, split_page
+from harness.bench.record import Run, place
 
 # The page that has the tables of each part.
 PAGES = {
@@ -34,7 +34,7 @@ PAGES = {
     "telemetry": os.path.join(ROOT, "docs", "design", "benchmarks.md"),
     "gossip": os.path.join(ROOT, "docs", "benchmarks.md"),
 }
-PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, GossipResults)}
+PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
 EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
 # Options of each part, and those for --quick.
 SETTINGS = {"path": [], "telemetry": [], "gossip": ["--beside", *OTHERS, "--storm", "--nodes", "64"]}
@@ -45,22 +45,22 @@ QUICK = {
 }
 
 
-def measure(arguments, record):
+def measure(arguments, found):
     """Runs the parts in turn."""
-    argv = {part: [*SETTINGS[part], *(QUICK[part] if arguments.quick else [])] for part in record.parts}
-    if arguments.nodes and "gossip" in argv:
-        argv["gossip"] += ["--nodes", *map(str, arguments.nodes)]
-    if arguments.envoy and "path" in argv:
-        argv["path"] += ["--envoy", arguments.envoy]
-    settings = {part: PARTS[part][0].options(argv[part]) for part in record.parts}
-    folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in record.parts for name in EXAMPLES[part]))
+    words = {part: [*SETTINGS[part], *(QUICK[part] if arguments.quick else [])] for part in found.parts}
+    if arguments.nodes and "gossip" in words:
+        words["gossip"] += ["--nodes", *map(str, arguments.nodes)]
+    if arguments.envoy and "path" in words:
+        words["path"] += ["--envoy", arguments.envoy]
+    settings = {part: PARTS[part][0].options(words[part]) for part in found.parts}
+    folder = binaries(not arguments.no_build, "--bins", *(f"--example={name}" for part in found.parts for name in EXAMPLES[part]))
     if not arguments.no_build and arguments.only != "telemetry" and subprocess.run([os.path.join(ROOT, "scripts", "build_optimized.sh")]).returncode:
         raise Trouble("the packaged node could not be built")
     if not namespaces.enter():
         print("cannot create a network namespace (unshare): other traffic on loopback is counted, too")
     folders = {"path": folder, "telemetry": folder, "gossip": os.path.join(os.path.dirname(folder), "pgo")}
     results = {part: PARTS[part][0].measure(chosen, folders[part]) for part, chosen in settings.items()}
-    record.measure(folder, arguments.out or os.path.join(os.path.dirname(folder), "bench.jsonl"), results)
+    found.measure(folder, arguments.out or os.path.join(os.path.dirname(folder), "bench.jsonl"), results)
 
 
 def run():
@@ -77,25 +77,25 @@ def run():
     arguments = parser.parse_args()
     if arguments.quick and arguments.write:
         parser.error("--quick is too short for figures worth keeping")
-    record = Run({part: results() for part, (_, results) in PARTS.items() if arguments.only in (None, part)})
+    found = Run({part: results() for part, (_, results) in PARTS.items() if arguments.only in (None, part)})
     pages = PAGES if arguments.write is True else dict.fromkeys(PAGES, arguments.write)
     if arguments.write:
         # Fail now rather than after 40 minutes.
-        for part in record.parts:
-            split_page(pages[part], part)
+        for part in found.parts:
+            place(pages[part], part)
     if arguments.earlier:
-        record.read(arguments.earlier)
+        found.read(arguments.earlier)
     else:
-        measure(arguments, record)
-    for part in record.measured():
-        print(f"\n{record.text(part, arguments.markdown)}")
+        measure(arguments, found)
+    for part in found.measured():
+        print(f"\n{found.text(part, arguments.markdown)}")
     if arguments.write:
-        record.write(pages)
-        if "path" in record.measured():
-            record.parts["path"].draw(os.path.dirname(pages["path"]))
-        for page in sorted({pages[part] for part in record.measured()}):
+        found.write(pages)
+        if "path" in found.measured():
+            found.parts["path"].draw(os.path.dirname(pages["path"]))
+        for page in sorted({pages[part] for part in found.measured()}):
             print(f"\n{page} has the new tables; check that its text about them is still true")
-    return 0 if record.whole else 1
+    return 0 if found.whole else 1
 
 
 if __name__ == "__main__":

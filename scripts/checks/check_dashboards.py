@@ -25,7 +25,7 @@ OF_PROMETHEUS = {
     "prometheus_sd_http_failures_total": {"instance", "job"},
 }
 # Words in expressions that are not metrics.
-KEYWORDS = set(
+WORDS = set(
     "abs sum min max count avg by without on ignoring and or unless rate increase changes absent round time timestamp vector "
     "histogram_quantile label_values bool offset group_left group_right label_replace end max_over_time last_over_time "
     "count_over_time".split()
@@ -66,7 +66,7 @@ def check(where, expression, known, recorded):
     bare = re.sub(r', "[^"]*"', "", bare)
     bare = re.sub(r"\[[^\]]*\]", "", bare)
     for name, braces in SERIES.findall(bare):
-        if name in KEYWORDS:
+        if name in WORDS:
             continue
         if name in known:
             labels = {**known[name], **dict.fromkeys(TARGET_LABELS)}
@@ -124,7 +124,7 @@ def main():
             count += 1
             if kind == "alert":
                 wanted = {"severity": r"severity: (critical|warning|info)\b", "summary": r"summary: \S", "action": r"action: \S"}
-                FINDINGS.extend(f"{file}: {name} has no {description}" for description, how in wanted.items() if not re.search(how, entry))
+                FINDINGS.extend(f"{file}: {name} has no {what}" for what, how in wanted.items() if not re.search(how, entry))
             if not re.search(rf"(?<![\w:]){re.escape(name)}(?![\w:])", tests):
                 FINDINGS.append(f"{file}: {name} has no test in alerts_test.yml")
     for kind in known["p2p_findings"]["kind"] ^ dashboards.FINDINGS.keys():

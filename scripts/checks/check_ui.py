@@ -59,24 +59,24 @@ class Page:
     def __init__(self, browser, pictures):
         self.browser, self.pictures, self.wrong = browser, pictures, 0
 
-    def check(self, description, holds, actual=""):
-        print(f"{'PASS' if holds else 'FAIL'}  {description}{'' if holds else f': {actual}'}", flush=True)
+    def told(self, what, holds, found=""):
+        print(f"{'PASS' if holds else 'FAIL'}  {what}{'' if holds else f': {found}'}", flush=True)
         self.wrong += not holds
 
-    def becomes(self, description, selector, *texts):
+    def becomes(self, what, selector, *texts):
         """Waits until an element shows all of `texts`."""
         try:
-            wait_for(lambda: all(text in (self.browser.text(selector) or "") for text in texts), description, interval=0.2)
-            self.check(description, True)
+            wait_for(lambda: all(text in (self.browser.text(selector) or "") for text in texts), what, interval=0.2)
+            self.told(what, True)
         except Trouble:
-            self.check(description, False, f"{selector} is {self.browser.text(selector)!r}")
+            self.told(what, False, f"{selector} is {self.browser.text(selector)!r}")
 
     def picture(self, name, whole=False):
         for form, size, dark in [("wide", WIDE, False), ("wide-dark", WIDE, True), ("phone", PHONE, False), ("phone-dark", PHONE, True)]:
             phone = size == PHONE
             self.browser.look(*size, dark, phone)
             over = self.browser.run("return document.documentElement.scrollWidth - innerWidth")
-            self.check(f"{name} fits a screen, {form}", over <= 0, f"it is {over} pixels too wide")
+            self.told(f"{name} fits a screen, {form}", over <= 0, f"it is {over} pixels too wide")
             self.browser.picture(os.path.join(self.pictures, f"{name}-{form}.png"), whole or phone)
         self.browser.look(*WIDE)
 
@@ -89,9 +89,9 @@ class Page:
         self.browser.look(*WIDE)
 
     def silent(self, *expected):
-        """Checks that the console has no messages except messages that contain one of `expected`."""
-        messages = [line for line in self.browser.complaints() if not any(text in line for text in expected)]
-        self.check("the console is silent", not messages, messages)
+        """Checks that the console has no messages except those that contain one of `expected`."""
+        said = [line for line in self.browser.complaints() if not any(word in line for word in expected)]
+        self.told("the console is silent", not said, said)
 
 
 def healthy(page, cluster, node):
@@ -101,7 +101,7 @@ def healthy(page, cluster, node):
     page.becomes("all hosts of a healthy cluster are alive", "#lead", f"{len(NODES)} of {len(NODES)}")
     # The rates and their chart need a few refreshes.
     time.sleep(6 * ROUND)
-    page.check("and there are no findings", page.browser.text("#problems") is None, page.browser.text("#problems"))
+    page.told("and there are no findings", page.browser.text("#problems") is None, page.browser.text("#problems"))
     page.picture_for_manual("ui")
     page.picture_for_manual("ui-dark", dark=True)
     page.silent()
@@ -112,7 +112,7 @@ def enter(page, cluster, node):
     browser = page.browser
     browser.open(f"https://localhost:{node.port}/ui")
     page.becomes("an unauthenticated visitor is told how to get in", "#door", "p2pctl token issue", "p2pctl top", "access:")
-    page.check("and sees no data", browser.text("#shown") is None and "api-1" not in browser.run("return document.body.textContent"))
+    page.told("and sees no data", browser.text("#shown") is None and "api-1" not in browser.run("return document.body.textContent"))
     page.picture("door")
     browser.type("#token", "eyJ.not.real\n")
     page.becomes("an invalid token is refused, with the reason", "#refusal", "token")
@@ -121,13 +121,13 @@ def enter(page, cluster, node):
     assert program == "p2pctl", program
     browser.type("#token", cluster.p2pctl(*command) + "\n")
     page.becomes("the token from the command on the page is accepted", "#members", *NODES)
-    stored = browser.run("return document.cookie + JSON.stringify([localStorage, sessionStorage]) + location.href")
-    page.check("the token is kept in memory only", "eyJ" not in stored, stored)
+    kept = browser.run("return document.cookie + JSON.stringify([localStorage, sessionStorage]) + location.href")
+    page.told("the token is kept in memory only", "eyJ" not in kept, kept)
     browser.open("about:blank")
     browser.open(f"https://localhost:{node.port}/ui#token={cluster.p2pctl(*command)}")
     page.becomes("a token in the fragment opens the page", "#members", *NODES)
     address = browser.run("return location.href")
-    page.check("and is removed from the address", address.endswith("/ui"), address)
+    page.told("and is removed from the address", address.endswith("/ui"), address)
 
 
 def looks(page, nodes):
@@ -144,7 +144,7 @@ def looks(page, nodes):
     browser.click('#members [data-node="mail-1"]')
     page.becomes("markup in a label is shown as text", "#detail", HOSTILE)
     ran = browser.run("return document.title === 'run' || document.querySelectorAll('main img, dialog img, main script').length > 0")
-    page.check("and does not run", not ran)
+    page.told("and does not run", not ran)
     page.picture("member")
     browser.click('#detail [aria-label="Close"]')
     page.silent()
@@ -169,16 +169,16 @@ def picture_of(page, text, name):
 
 def life(page, node):
     """Checks that a hidden page sends no requests, and what the page says if the node does not answer."""
-    request_count = lambda: node.metric("p2p_http_requests_total", '{path="/cluster/events",status="200"}')  # noqa: E731
+    asked = lambda: node.metric("p2p_http_requests_total", '{path="/cluster/events",status="200"}')  # noqa: E731
     away = "Object.defineProperty(document, 'hidden', { value: arguments[0], configurable: true });"
     away += "document.dispatchEvent(new Event('visibilitychange'))"
     page.browser.run(away, True)
     time.sleep(1)
-    before = request_count()
+    before = asked()
     time.sleep(ROUND)
-    page.check("a hidden page sends no requests", request_count() == before, f"{request_count() - before:.0f} requests")
+    page.told("a hidden page sends no requests", asked() == before, f"{asked() - before:.0f} requests")
     page.browser.run(away, False)
-    wait_for(lambda: request_count() > before, "a page refreshes as soon as it is visible again", timeout=3, interval=0.2)
+    wait_for(lambda: asked() > before, "a page refreshes as soon as it is visible again", timeout=3, interval=0.2)
     node.child.send_signal(signal.SIGSTOP)
     page.becomes("when the node hangs, the page says so", "#alarm", "does not answer", "Try now")
     page.picture("silent")
@@ -186,7 +186,7 @@ def life(page, node):
     page.browser.click("#alarm button")
     node.child.send_signal(signal.SIGCONT)
     wait_for(lambda: page.browser.text("#alarm") is None, "the page continues", interval=0.2)
-    page.check("and continues once the node answers again", True)
+    page.told("and continues once the node answers again", True)
     page.browser.complaints()
 
 
@@ -197,14 +197,14 @@ def many(page, node):
         page.browser.open(url)
         page.becomes("1,000 members are counted", "#sums", "1,000", "996")
         size = page.browser.run("return document.querySelectorAll('*').length")
-        page.check("and the page stays small", size < 2500, f"{size} elements")
+        page.told("and the page stays small", size < 2500, f"{size} elements")
         page.picture("crowd")
         page.browser.type("#filter", "zone=eu-1 api-09")
         page.becomes("members can be filtered", "#count", "of 1,000")
         page.browser.run("document.querySelector('#filter').value = ''")
         page.browser.click("#sums .down")
         rows = page.browser.run("return [...document.querySelectorAll('#members tbody tr')].map((row) => row.innerText)")
-        page.check("one click shows those that are down", len(rows) == 2 and all("down" in row for row in rows), rows)
+        page.told("one click shows those that are down", len(rows) == 2 and all("down" in row for row in rows), rows)
         page.silent()
 
 

@@ -81,19 +81,19 @@ class Load:
 def rpc(connection, method, parameters):
     body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters})
     connection.request("POST", "/rpc", body, {"content-type": "application/json"})
-    response = connection.getresponse()
-    text = response.read()
+    answer = connection.getresponse()
+    text = answer.read()
     return json.loads(text)
 
 
 def listed(cluster, node):
     """Returns the names of all revocations that the node lists."""
     connection = http.client.HTTPSConnection("127.0.0.1", node.port, timeout=20, context=cluster.tls)
-    response = rpc(connection, "p2p.v1.AuthService/ListRevocations", {})
+    answer = rpc(connection, "p2p.v1.AuthService/ListRevocations", {})
     connection.close()
-    if "result" not in response or response["result"].get("truncated"):
-        raise Trouble(f"{node.name}: no complete list of revocations: {str(response)[:300]}")
-    return {row["name"] for row in response["result"].get("revocations", [])}
+    if "result" not in answer or answer["result"].get("truncated"):
+        raise Trouble(f"{node.name}: no complete list of revocations: {str(answer)[:300]}")
+    return {row["name"] for row in answer["result"].get("revocations", [])}
 
 
 def kill(node):
@@ -106,10 +106,10 @@ def kill(node):
 def damaged(cluster, name):
     """Returns the node's files that were set aside, and the log lines about damage."""
     directory = os.path.join(cluster.directory, name)
-    damage = [file for file in os.listdir(directory) if ".corrupt-" in file]
+    found = [file for file in os.listdir(directory) if ".corrupt-" in file]
     with open(os.path.join(cluster.directory, f"{name}.log"), errors="replace") as log:
-        damage += [line.strip() for line in log if any(marker in line for marker in TROUBLE)]
-    return damage
+        found += [line.strip() for line in log if any(word in line for word in TROUBLE)]
+    return found
 
 
 class Campaign:
@@ -118,10 +118,10 @@ class Campaign:
         self.starts, self.acknowledged, self.reads, self.killed, self.early = [], 0, 0, 0, 0
 
     def start(self, cluster, name, port):
-        started = time.monotonic()
+        begun = time.monotonic()
         node = cluster.start(name, port=port)
         wait_for(node.ready, f"{name} serves again", interval=0.005)
-        took = time.monotonic() - started
+        took = time.monotonic() - begun
         self.starts.append(took)
         if took > self.limit:
             raise Trouble(f"{name} served only after {took:.2f} s (--limit {self.limit} s)")
@@ -154,11 +154,11 @@ class Campaign:
                 for name in victims:
                     nodes[name] = self.start(cluster, name, ports[name])
                 lost = acknowledged - listed(cluster, nodes["c1"])
-                trouble = [f"{name}: {description}" for name in nodes for description in damaged(cluster, name)]
+                trouble = [f"{name}: {what}" for name in nodes for what in damaged(cluster, name)]
                 if lost or trouble:
-                    saved_folder = tempfile.mkdtemp(prefix="p2p-crash-")
-                    shutil.copytree(cluster.directory, saved_folder, dirs_exist_ok=True)
-                    raise Trouble(f"round {number}: lost {sorted(lost)[:5]} ({len(lost)}), damage {trouble[:5]}; state and logs are kept in {saved_folder}")
+                    kept = tempfile.mkdtemp(prefix="p2p-crash-")
+                    shutil.copytree(cluster.directory, kept, dirs_exist_ok=True)
+                    raise Trouble(f"round {number}: lost {sorted(lost)[:5]} ({len(lost)}), damage {trouble[:5]}; state and logs are kept in {kept}")
                 if (number + 1) % 25 == 0:
                     print(f"{number + 1} rounds, {self.acknowledged} revocations acknowledged, none lost", flush=True)
             wait_for(lambda: acknowledged <= listed(cluster, nodes["w1"]), "the worker knows all that is revoked", interval=0.2)
@@ -174,11 +174,11 @@ def run():
     random.seed(arguments.seed)
     folder = arguments.binaries or binaries(True)
 
-    campaign, started = Campaign(folder, arguments.limit), time.monotonic()
+    campaign, begun = Campaign(folder, arguments.limit), time.monotonic()
     for first in range(0, arguments.rounds, FRESH):
         campaign.run(min(FRESH, arguments.rounds - first), first)
     starts = sorted(campaign.starts)
-    print(f"\n{arguments.rounds} rounds in {time.monotonic() - started:.0f} s: {campaign.killed} nodes killed under load,")
+    print(f"\n{arguments.rounds} rounds in {time.monotonic() - begun:.0f} s: {campaign.killed} nodes killed under load,")
     print(f"  {campaign.early} more during their start")
     print(f"  acknowledged    {campaign.acknowledged} revocations, and {campaign.reads} other calls")
     print("  lost            0   [0]")

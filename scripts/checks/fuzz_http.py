@@ -48,9 +48,9 @@ def schemathesis(bin_folder, cluster, node, who, arguments):
     if who == "admin":
         command += ["--request-cert", cluster.certificate("admin"), "--request-cert-key", cluster.key("admin")]
     done = subprocess.run(command, cwd=cluster.directory, capture_output=True, text=True, timeout=600)
-    summary = [line.strip() for line in done.stdout.splitlines() if re.search(r"test cases?|generated|passed|failed", line)]
+    said = [line.strip() for line in done.stdout.splitlines() if re.search(r"test cases?|generated|passed|failed", line)]
     wrong = [] if done.returncode == 0 else [done.stdout[-6000:] + done.stderr[-2000:]]
-    return "; ".join(summary[-2:]), wrong
+    return "; ".join(said[-2:]), wrong
 
 
 def h2load(cluster, node, token):
@@ -62,7 +62,7 @@ def h2load(cluster, node, token):
     with open(data, "w") as file:
         file.write('{"jsonrpc": "2.0", "method": "x"' * 50)
     bearer = ["-H", f"authorization: Bearer {token}"]
-    for description, path, arguments in [
+    for what, path, arguments in [
         ("100 streams each", "/livez", ["-n20000", "-c20", "-m100"]),
         ("a window of 16 KiB, larger responses", "/metrics", ["-n500", "-c20", "-m50", "-w14", "-W14"]),
         ("a connection per request", "/livez", ["-n300", "-c300", "-m1"]),
@@ -79,11 +79,11 @@ def h2load(cluster, node, token):
         codes = re.search(r"status codes: .*", done.stdout)
         requests = re.search(r"requests: .*", done.stdout)
         if not codes:
-            yield f"h2load, {description}", "no figures", [done.stdout[-500:] + done.stderr[-500:]]
+            yield f"h2load, {what}", "no figures", [done.stdout[-500:] + done.stderr[-500:]]
             continue
         server_errors = int(re.search(r"(\d+) 5xx", codes[0])[1])
         wrong = [f"{server_errors} server errors"] if server_errors else []
-        yield f"h2load, {description}", f"{requests[0].split(': ')[1]}: {codes[0].split(': ')[1]}", wrong
+        yield f"h2load, {what}", f"{requests[0].split(': ')[1]}: {codes[0].split(': ')[1]}", wrong
 
 
 def raw(bin_folder, cluster, node, kind, token, arguments):
@@ -94,15 +94,15 @@ def raw(bin_folder, cluster, node, kind, token, arguments):
     done = subprocess.run(command, capture_output=True, text=True, timeout=600, env=environment)
     if done.returncode not in (0, 1):
         raise Trouble(f"{kind} exited with {done.returncode}:\n{done.stderr[-3000:]}")
-    summary, *wrong = done.stdout.splitlines()
-    return summary, wrong
+    said, *wrong = done.stdout.splitlines()
+    return said, wrong
 
 
 def aftermath(node, before, arguments):
     """Checks what must hold at the end."""
     node.forget_connection()
     node.await_ready()
-    quiet = lambda: (metrics := node.metrics())["p2p_calls_under_way"] == 0 and metrics["p2p_connections"] <= 4 and metrics  # noqa: E731
+    quiet = lambda: (found := node.metrics())["p2p_calls_under_way"] == 0 and found["p2p_connections"] <= 4 and found  # noqa: E731
     after = wait_for(quiet, f"{node.name} is idle", timeout=40, interval=0.5)
     grown = (node.rss_bytes() - before) / 1e6
     with open(node.log, errors="replace") as log:
@@ -133,10 +133,10 @@ def run():
     settings = {"rate_limit_enabled": False, "authentication_failures_max": 0}
     bad = 0
 
-    def report(description, summary, wrong):
+    def told(what, said, wrong):
         nonlocal bad
         bad += len(wrong)
-        print(f"{'FAIL' if wrong else 'PASS'}  {description}: {summary}", flush=True)
+        print(f"{'FAIL' if wrong else 'PASS'}  {what}: {said}", flush=True)
         for each in wrong[:20]:
             print(f"      {each}", flush=True)
 
@@ -150,13 +150,13 @@ def run():
         before = entry.rss_bytes()
         if chosen("schemathesis"):
             for who in ("admin", "stranger"):
-                report(f"schemathesis as {who}", *schemathesis(bin_folder, cluster, entry, who, arguments))
+                told(f"schemathesis as {who}", *schemathesis(bin_folder, cluster, entry, who, arguments))
         if chosen("h2load"):
             for result in h2load(cluster, entry, token):
-                report(*result)
+                told(*result)
         for kind in filter(chosen, ("http1", "http2")):
-            report(kind, *raw(bin_folder, cluster, entry, kind, token, arguments))
-        report("at the end", *aftermath(entry, before, arguments))
+            told(kind, *raw(bin_folder, cluster, entry, kind, token, arguments))
+        told("at the end", *aftermath(entry, before, arguments))
         provider.alive()
     return 1 if bad else 0
 

@@ -49,18 +49,18 @@ class Browser:
         }
         try:
             wait_for(self.ready, "chromedriver answers")
-            self.session = self.request("POST", "/session", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
+            self.session = self.ask("POST", "/session", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
         except BaseException:
             self.__exit__()
             raise
 
     def ready(self):
         try:
-            return self.request("GET", "/status")["ready"]
+            return self.ask("GET", "/status")["ready"]
         except OSError:
             return False
 
-    def request(self, method, path, body=None):
+    def ask(self, method, path, body=None):
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
         path = f"/session/{self.session}{path}" if self.session else path
         connection.request(method, path, json.dumps(body or {}) if method == "POST" else None)
@@ -71,14 +71,14 @@ class Browser:
         return value
 
     def open(self, url):
-        self.request("POST", "/url", {"url": url})
+        self.ask("POST", "/url", {"url": url})
 
     def run(self, script, *arguments):
         """Runs JavaScript and returns its result. The page's content security policy does not apply to it."""
-        return self.request("POST", "/execute/sync", {"script": script, "args": arguments})
+        return self.ask("POST", "/execute/sync", {"script": script, "args": arguments})
 
     def devtools(self, command, **parameters):
-        return self.request("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
+        return self.ask("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def look(self, width, height, dark=False, phone=False):
         """Sets the window's size and the preferred colour scheme."""
@@ -95,12 +95,12 @@ class Browser:
 
     def type(self, selector, text):
         """Types text with key events, like a user."""
-        element = self.request("POST", "/element", {"using": "css selector", "value": selector})[ELEMENT]
-        self.request("POST", f"/element/{element}/value", {"text": text})
+        element = self.ask("POST", "/element", {"using": "css selector", "value": selector})[ELEMENT]
+        self.ask("POST", f"/element/{element}/value", {"text": text})
 
     def click(self, selector):
-        element = self.request("POST", "/element", {"using": "css selector", "value": selector})[ELEMENT]
-        self.request("POST", f"/element/{element}/click")
+        element = self.ask("POST", "/element", {"using": "css selector", "value": selector})[ELEMENT]
+        self.ask("POST", f"/element/{element}/click")
 
     def picture(self, path, whole=False):
         """Saves the visible part, or the whole page, as PNG."""
@@ -110,7 +110,7 @@ class Browser:
 
     def complaints(self):
         """Returns the console's messages since the last call: errors, and violations of the page's policy."""
-        messages = [entry["message"] for entry in self.request("POST", "/se/log", {"type": "browser"}) if entry["level"] != "DEBUG"]
+        messages = [entry["message"] for entry in self.ask("POST", "/se/log", {"type": "browser"}) if entry["level"] != "DEBUG"]
         # Chromium's own start page complains on a machine without a network.
         return [message for message in messages if not message.startswith("chrome://")]
 
@@ -120,7 +120,7 @@ class Browser:
     def __exit__(self, *_):
         if self.session:
             try:
-                self.request("DELETE", "")
+                self.ask("DELETE", "")
             except (OSError, Trouble):
                 # It has exited already.
                 pass

@@ -16,12 +16,12 @@ ZONES = ["eu-1", "eu-2", "us-1", "ap-1"]
 SERVICES = ["shop.Orders", "shop.Stock", "shop.Prices", "shop.Mail", "search.Index", "billing.Invoices", "auth.Sessions"]
 DAY = 86_400
 # Headers of the real node that are passed on.
-FORWARDED_HEADERS = ["content-type", "content-security-policy"]
+KEPT = ["content-type", "content-security-policy"]
 
 
 def member(at):
     state = "down" if at in DOWN else "suspect" if at in SUSPECT else "left" if at in LEFT else "alive"
-    timestamp = lambda seconds: time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + seconds))  # noqa: E731
+    said = lambda seconds: time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + seconds))  # noqa: E731
     return {
         "node_id": f"api-{at:04}" if at >= 5 else f"coordinator-{at + 1}",
         "role": "worker" if at >= 5 else "coordinator",
@@ -33,8 +33,8 @@ def member(at):
         "version": "0.10.0",
         "services": [SERVICES[at % len(SERVICES)]] if at % 3 else [],
         "rtt_ms": 0.3 + at % 17 / 10 if at % 9 == 0 else None,
-        "last_change": timestamp(-60 if state != "alive" else -DAY * (at % 9 + 1)),
-        "cert_expires_at": timestamp(DAY * (30 - at % 20) + 60),
+        "last_change": said(-60 if state != "alive" else -DAY * (at % 9 + 1)),
+        "cert_expires_at": said(DAY * (30 - at % 20) + 60),
     }
 
 
@@ -45,7 +45,7 @@ class Crowd:
         members = sorted(map(member, range(MEMBERS)), key=lambda member: member["node_id"])
         ids = [member["node_id"] for member in members]
 
-        class Handler(http.server.BaseHTTPRequestHandler):
+        class Answers(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def log_message(self, *_):
@@ -62,9 +62,9 @@ class Crowd:
                     return self.send(200, {"content-type": "application/json"}, json.dumps(page))
                 connection = http.client.HTTPSConnection("127.0.0.1", node.port, timeout=10, context=node.cluster.tls)
                 connection.request("GET", self.path)
-                response = connection.getresponse()
-                headers = {name: response.headers[name] for name in FORWARDED_HEADERS if name in response.headers}
-                self.send(response.status, headers, response.read().decode())
+                answer = connection.getresponse()
+                headers = {name: answer.headers[name] for name in KEPT if name in answer.headers}
+                self.send(answer.status, headers, answer.read().decode())
                 connection.close()
 
             def send(self, status, headers, body):
@@ -75,7 +75,7 @@ class Crowd:
                 self.end_headers()
                 self.wfile.write(body)
 
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Answers)
 
     def __enter__(self):
         threading.Thread(target=self.server.serve_forever, daemon=True).start()

@@ -45,24 +45,24 @@ class Load:
         self.at = (connections, in_flight)
         self.url = f"{address}{method}" if "://" in address else f"https://{address}{method}"
 
-    def send(self, calls, at, *arguments, timeout=60):
-        """Makes `calls` calls. Returns the seconds that it took, and the bytes of messages in the responses."""
+    def send(self, calls, at, *arguments, patience=60):
+        """Makes `calls` calls. Returns the seconds that it took, and the bytes of messages in the answers."""
         connections, in_flight = at
         command = [*self.command, "-n", str(calls), "-c", str(connections), "-m", str(in_flight), *arguments, self.url]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=timeout)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=patience)
         except subprocess.TimeoutExpired:
-            raise Trouble(f"{calls} calls not done within {timeout:.0f} s") from None
-        # A failed response has HTTP status 200, too, but no message.
+            raise Trouble(f"{calls} calls not done within {patience:.0f} s") from None
+        # An answer that fails has HTTP status 200, too, but no message.
         took = re.search(r"finished in ([\d.]+)(us|ms|s)", done.stdout)
-        succeeded = re.search(r"status codes: (\d+) 2xx", done.stdout)
+        answered = re.search(r"status codes: (\d+) 2xx", done.stdout)
         data = re.search(r"\((\d+)\) data", done.stdout)
-        if not (took and succeeded and data) or int(succeeded[1]) != calls:
+        if not (took and answered and data) or int(answered[1]) != calls:
             raise Trouble(f"h2load: not every call was answered: {(done.stdout + done.stderr)[-500:]}")
         return float(took[1]) * {"us": 1e-6, "ms": 1e-3, "s": 1}[took[2]], int(data[1])
 
     def measure(self, warmup, seconds, processes):
-        """Measures for about `seconds`. `processes` are the processes whose CPU time is measured, by name."""
+        """Measures for about `seconds`. `processes` are those whose CPU time counts, by name."""
         _, size = self.send(1, (1, 1))
         if size < NAME_BYTES:
             raise Trouble("the call failed")
@@ -77,7 +77,7 @@ class Load:
         load = children_cpu()
         if os.path.exists(self.log):
             os.remove(self.log)
-        took, data = self.send(calls, self.at, f"--log-file={self.log}", timeout=30 + 10 * seconds)
+        took, data = self.send(calls, self.at, f"--log-file={self.log}", patience=30 + 10 * seconds)
         if data != calls * size:
             raise Trouble(f"{calls} answers of {size} bytes have {data} bytes: some calls failed")
         cpu = {name: process.cpu_seconds() - before[name] for name, process in processes.items()}

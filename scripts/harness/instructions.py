@@ -17,7 +17,7 @@ CALLS = 10_000
 # At the same time, on one connection.
 AT = (1, 8)
 # Nodes are about fifty times slower under callgrind.
-TIMEOUT = 300
+PATIENCE = 300
 
 
 class Cost(NamedTuple):
@@ -28,16 +28,16 @@ class Cost(NamedTuple):
 
 def available():
     """Returns whether callgrind is installed. Prints a notice if not."""
-    is_installed = shutil.which("valgrind") is not None
-    if not is_installed:
+    found = shutil.which("valgrind") is not None
+    if not found:
         print("valgrind is not installed: instructions are not counted (Debian: apt-get install valgrind)")
-    return is_installed
+    return found
 
 
 def per_call(cluster, name, binary, before):
     """Starts the node `name` and returns its instructions per call, in user space."""
     node = cluster.start(name, binary, joins=False, before=[*before, *under_callgrind(cluster, name)])
-    node.await_ready(TIMEOUT)
+    node.await_ready(PATIENCE)
     node.forget_connection()
     load = h2load.Load(cluster.directory, node.address, *AT)
     return counted(load, [node])
@@ -45,7 +45,7 @@ def per_call(cluster, name, binary, before):
 
 def counted(load, nodes):
     """Returns the instructions per call of `load` that `nodes` need together, which were started `under_callgrind`."""
-    cost = per_request(lambda calls: load.send(calls, load.at, timeout=TIMEOUT), nodes, CALLS)
+    cost = per_request(lambda calls: load.send(calls, load.at, patience=PATIENCE), nodes, CALLS)
     for node in nodes:
         node.stop()
     return cost.instructions
@@ -73,7 +73,7 @@ def under_callgrind(cluster, name):
 
 
 def last_profile(node: Node) -> Path:
-    return max(Path(node.cluster.directory).glob(f"{node.name}.callgrind.*"), key=lambda path: int(path.suffix[1:]))
+    return max(Path(node.cluster.directory).glob(f"{node.name}.callgrind.*"), key=lambda it: int(it.suffix[1:]))
 
 
 def dumped(node):
@@ -85,7 +85,7 @@ def dumped(node):
     return Cost(int(instructions), int(atomic_operations))
 
 
-def control(node, option):
-    done = subprocess.run(["callgrind_control", option, str(node.pid)], capture_output=True, text=True, timeout=TIMEOUT)
+def control(node, what):
+    done = subprocess.run(["callgrind_control", what, str(node.pid)], capture_output=True, text=True, timeout=PATIENCE)
     if done.returncode != 0:
-        raise Trouble(f"callgrind_control {option} failed: {done.stderr.strip()}")
+        raise Trouble(f"callgrind_control {what} failed: {done.stderr.strip()}")

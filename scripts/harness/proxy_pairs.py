@@ -105,7 +105,7 @@ def nodes(
     for name, own in own_settings.items():
         cluster.settings = SETTINGS | own
         before = instructions.under_callgrind(cluster, name) if counted else []
-        started.append(cluster.start(name, binary, cores=cores, before=before).await_ready(instructions.TIMEOUT))
+        started.append(cluster.start(name, binary, cores=cores, before=before).await_ready(instructions.PATIENCE))
     wait_for(lambda: '"serving"' in cluster.p2pctl("services", "list", "-o", "json"), "the service", interval=0.5)
     for node in started:
         node.forget_connection()

@@ -14,8 +14,8 @@ with grpc.insecure_channel(address) as channel:
     # An Item encoded by hand, and one without a name.
     calls = [("Get", b"\n\x03tea")] * 13 + [("List", b"")] * 6 + [("Put", b"\n\x03tea")]
     # A call without a reference is cancelled.
-    open_calls = collections.deque(maxlen=1000)
+    held = collections.deque(maxlen=1000)
     while True:
         method, request = random.choice(calls)
-        open_calls.append(channel.unary_unary(f"/{random.choice(services)}/{method}").future(request, timeout=5))
+        held.append(channel.unary_unary(f"/{random.choice(services)}/{method}").future(request, timeout=5))
         time.sleep(random.expovariate(float(pace)))

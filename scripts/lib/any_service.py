@@ -28,7 +28,7 @@ pool.Add(file)
 Item = message_factory.GetMessageClass(pool.FindMessageTypeByName(f"{package}.Item"))
 
 
-def handler(method):
+def answer(method):
     def call(request, context):
         # Simulates a lookup.
         time.sleep(random.expovariate(2000))
@@ -41,7 +41,7 @@ def handler(method):
 
 server = grpc.server(futures.ThreadPoolExecutor(max_workers=16))
 for name in names:
-    handlers = {method: handler(method) for method in METHODS}
+    handlers = {method: answer(method) for method in METHODS}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, handlers)])
 reflection.enable_server_reflection([*names, reflection.SERVICE_NAME], server, pool)
 assert server.add_insecure_port(f"127.0.0.1:{port}") == int(port)

@@ -13,61 +13,61 @@ import time
 import urllib.parse
 import urllib.request
 
-TIMEOUT = 60
+PATIENCE = 60
 # Labels that every target must have. The zone may be empty, and Prometheus drops empty labels.
 LABELS = {"cluster_id", "node_id", "role", "instance", "job"}
 
 
-def api_get(url, path, **parameters):
+def ask(url, path, **parameters):
     query = "?" + urllib.parse.urlencode(parameters) if parameters else ""
-    with urllib.request.urlopen(f"{url}/api/v1/{path}{query}", timeout=5) as response:
-        return json.load(response)["data"]
+    with urllib.request.urlopen(f"{url}/api/v1/{path}{query}", timeout=5) as answer:
+        return json.load(answer)["data"]
 
 
 def missing(url, nodes):
     """Returns what is still missing, or None."""
-    targets = api_get(url, "targets", state="active")["activeTargets"]
+    targets = ask(url, "targets", state="active")["activeTargets"]
     ours = [target for target in targets if target["labels"]["job"] == "p2p"]
-    node_ids = sorted(target["labels"].get("node_id", "") for target in ours)
-    if node_ids != sorted(nodes):
-        return f"the targets are {node_ids}"
+    found = sorted(target["labels"].get("node_id", "") for target in ours)
+    if found != sorted(nodes):
+        return f"the targets are {found}"
     for target in targets:
         if target["health"] != "up":
             return f"{target['scrapeUrl']} is {target['health']}: {target['lastError']}"
     for target in ours:
         if not LABELS <= target["labels"].keys():
             return f"a target has only the labels {sorted(target['labels'])}"
-    rules = [rule for group in api_get(url, "rules")["groups"] for rule in group["rules"]]
+    rules = [rule for group in ask(url, "rules")["groups"] for rule in group["rules"]]
     for rule in rules:
         if rule["health"] != "ok":
             return f"rule {rule['name']} is {rule['health']}: {rule.get('lastError', '')}"
     # Until there are enough scrapes for a rate, rules have no result.
     for query in ["method:p2p_requests:rate5m", "sum(cluster:p2p_nodes:up) == %d" % len(nodes), "node:p2p_certificate_remaining:seconds"]:
-        if not api_get(url, "query", query=query)["result"]:
+        if not ask(url, "query", query=query)["result"]:
             return f"{query} has no result"
     return None
 
 
 def missing_of_killed(url, node):
     """Like `missing`, after a node was killed. Until the others declare it down, it is a target in any case."""
-    if not api_get(url, "query", query='p2p_members{state="down"} == 1')["result"]:
+    if not ask(url, "query", query='p2p_members{state="down"} == 1')["result"]:
         return "no node shows a member as down"
-    alerted = [alert["labels"].get("node_id") for alert in api_get(url, "alerts")["alerts"] if alert["labels"]["alertname"] == "P2pNodeDown"]
-    return None if alerted == [node] else f"P2pNodeDown exists for {alerted}"
+    told = [alert["labels"].get("node_id") for alert in ask(url, "alerts")["alerts"] if alert["labels"]["alertname"] == "P2pNodeDown"]
+    return None if told == [node] else f"P2pNodeDown exists for {told}"
 
 
 def wait(look):
     """Calls `look` until nothing is missing."""
-    deadline, reason = time.monotonic() + TIMEOUT, "it was never asked"
+    deadline, why = time.monotonic() + PATIENCE, "it was never asked"
     while time.monotonic() < deadline:
         try:
-            reason = look()
+            why = look()
         except OSError as error:
-            reason = f"it does not answer: {error}"
-        if reason is None:
+            why = f"it does not answer: {error}"
+        if why is None:
             return
         time.sleep(0.5)
-    sys.exit(f"after {TIMEOUT} s: {reason}")
+    sys.exit(f"after {PATIENCE} s: {why}")
 
 
 def main():
@@ -80,10 +80,10 @@ def main():
         print(f"{nodes[1]} is shown as down, and has an alert")
         return
     wait(lambda: missing(url, nodes))
-    firing = [alert for alert in api_get(url, "alerts")["alerts"] if alert["state"] == "firing"]
+    firing = [alert for alert in ask(url, "alerts")["alerts"] if alert["state"] == "firing"]
     if firing:
         sys.exit(f"alerts are firing: {[alert['labels'] for alert in firing]}")
-    rules = sum(len(group["rules"]) for group in api_get(url, "rules")["groups"])
+    rules = sum(len(group["rules"]) for group in ask(url, "rules")["groups"])
     print(f"{len(nodes)} nodes were discovered through one and are up, {rules} rules evaluate, no alert is firing")
 
 

@@ -85,15 +85,15 @@ def findings(page):
                 yield f'{page}, "{heading}": an example does not parse: {parsed.stderr.strip()}'
         elif step["language"] in ("sh", "console") and special(step) != "skip":
             scripts, call = CALLS[special(step)]
-            if not any({page, f"{page}#{anchor(heading)}"}.intersection(followed(script, call)) for script in scripts):
+            if not any({page, f"{page}#{anchor(heading)}"}.intersection(followed(it, call)) for it in scripts):
                 yield f'{page}, "{heading}": {" or ".join(scripts)} does not run a block of this section'
 
 
 def main():
     pages = sys.argv[1:]
-    problems = dict.fromkeys(finding for page in pages for finding in findings(page))
-    if problems:
-        sys.exit("\n".join(problems))
+    found = dict.fromkeys(finding for page in pages for finding in findings(page))
+    if found:
+        sys.exit("\n".join(found))
     print(f"{len(pages)} pages: a script runs each block")
 
 

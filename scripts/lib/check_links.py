@@ -39,9 +39,9 @@ def findings(page, installed):
 def main():
     installed = sys.argv[1:2] == ["--installed"]
     pages = sys.argv[2 if installed else 1 :]
-    problems = [finding for page in pages for finding in findings(page, installed)]
-    if problems:
-        sys.exit("\n".join(problems))
+    found = [finding for page in pages for finding in findings(page, installed)]
+    if found:
+        sys.exit("\n".join(found))
     print(f"{len(pages)} pages: all links are valid")
 
 

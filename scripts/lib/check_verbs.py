@@ -26,7 +26,7 @@ def commands(text):
             yield command.split(" 2>")[0].strip()
 
 
-def check(program, command, cache):
+def check(program, command, seen):
     """Returns why a command is invalid, or None if it is valid."""
     try:
         tokens = shlex.split(re.sub(r"…|\.\.\.", "", command).replace("[", " ").replace("]", " "))
@@ -45,28 +45,28 @@ def check(program, command, cache):
     if not verb:
         return None
     key = tuple(verb)
-    if key not in cache:
+    if key not in seen:
         done = subprocess.run([program, *verb, "--help"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=20)
-        cache[key] = done.stdout if done.returncode == 0 else None
-    if cache[key] is None:
+        seen[key] = done.stdout if done.returncode == 0 else None
+    if seen[key] is None:
         return "does not exist"
     flags = {token.split("=")[0] for token in tokens if re.fullmatch(r"--[a-z][a-z-]*(=.*)?", token)}
-    missing = sorted(flag for flag in flags if not re.search(rf"{flag}(?![a-z-])", cache[key]))
+    missing = sorted(flag for flag in flags if not re.search(rf"{flag}(?![a-z-])", seen[key]))
     return f"has no {', '.join(missing)}" if missing else None
 
 
 def main():
-    program, pages, cache, problems, count = sys.argv[1], sys.argv[2:], {}, [], 0
+    program, pages, seen, found, count = sys.argv[1], sys.argv[2:], {}, [], 0
     for page in pages:
         with open(page, encoding="utf-8") as file:
             for command in commands(file.read()):
                 count += 1
-                reason = check(program, command, cache)
-                if reason is not None:
-                    problems.append(f"{page}: p2pctl {command}: {reason}")
-    if problems:
-        sys.exit("\n".join(problems))
-    print(f"{count} commands, {len(cache)} verbs: all exist")
+                why = check(program, command, seen)
+                if why is not None:
+                    found.append(f"{page}: p2pctl {command}: {why}")
+    if found:
+        sys.exit("\n".join(found))
+    print(f"{count} commands, {len(seen)} verbs: all exist")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ import h2.connection
 import h2.events
 import h2.exceptions
 
-TIMEOUT = 8
+PATIENCE = 8
 TOKEN = os.environ.get("TOKEN", "")
 BEARER = f"authorization: Bearer {TOKEN}\r\n".encode()
 ECHO = "/p2p.v1.SystemService/Echo"
@@ -111,36 +111,36 @@ class Target:
     def connect(self, protocol):
         context = ssl.create_default_context(cafile=self.ca)
         context.set_alpn_protocols([protocol])
-        plain = socket.create_connection((self.host, self.port), timeout=TIMEOUT)
+        plain = socket.create_connection((self.host, self.port), timeout=PATIENCE)
         return context.wrap_socket(plain, server_hostname="localhost")
 
-    def send(self, protocol, data):
+    def ask(self, protocol, data):
         """Sends `data` and returns everything that is received until the end; None if nothing came in time."""
-        response = b""
+        answer = b""
         with self.connect(protocol) as stream:
             try:
                 stream.sendall(data)
-                stream.settimeout(TIMEOUT)
+                stream.settimeout(PATIENCE)
                 # Only the client's side of TLS is closed; the socket stays open for the response.
                 stream.unwrap().close() if not data else None
             except OSError:
                 pass
             try:
                 while part := stream.recv(65536):
-                    response += part
-                    if protocol == "http/1.1" and finished(response):
+                    answer += part
+                    if protocol == "http/1.1" and finished(answer):
                         break
             except TimeoutError:
-                return response or None
+                return answer or None
             except OSError:
                 pass
-        return response
+        return answer
 
 
-def finished(response):
+def finished(answer):
     """Returns whether a complete HTTP/1 response has arrived."""
-    head, separator, body = response.partition(b"\r\n\r\n")
-    if not separator:
+    head, found, body = answer.partition(b"\r\n\r\n")
+    if not found:
         return False
     for line in head.lower().split(b"\r\n"):
         if line.startswith(b"content-length:"):
@@ -150,25 +150,25 @@ def finished(response):
 
 def http1(target, rng, mutations):
     cases = HTTP1 + [mutated(rng, rng.choice(GOOD)) for _ in range(mutations)]
-    outcomes, wrong = collections.Counter(), []
+    seen, wrong = collections.Counter(), []
     for case in cases:
-        response = target.send("http/1.1", case)
-        if not response:
+        answer = target.ask("http/1.1", case)
+        if not answer:
             # After the beginning of a valid request, the node waits for more.
-            outcomes["still waiting" if response is None else "closed"] += 1
+            seen["still waiting" if answer is None else "closed"] += 1
             continue
-        head = response.partition(b"\r\n\r\n")[0]
+        head = answer.partition(b"\r\n\r\n")[0]
         try:
             status = int(head.split(b" ")[1])
         except (IndexError, ValueError):
-            wrong.append(f"no HTTP response to {case[:80]!r}: {response[:80]!r}")
+            wrong.append(f"no HTTP response to {case[:80]!r}: {answer[:80]!r}")
             continue
-        outcomes[str(status)] += 1
+        seen[str(status)] += 1
         if status >= 500:
             wrong.append(f"{status} in response to {case[:120]!r}")
         elif status >= 400 and b"application/problem+json" not in head:
             wrong.append(f"{status} without problem+json in response to {case[:120]!r}")
-    return outcomes, wrong
+    return seen, wrong
 
 
 def mutated(rng, good):
@@ -190,8 +190,8 @@ def mutated(rng, good):
 
 
 def http2(target, rng, mutations):
-    outcomes, wrong = collections.Counter(), []
-    grpc(target, rng, outcomes, wrong)
+    seen, wrong = collections.Counter(), []
+    grpc(target, rng, seen, wrong)
     cases = []
     for _ in range(mutations):
         connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding=None))
@@ -203,15 +203,15 @@ def http2(target, rng, mutations):
         good = connection.data_to_send()
         # The preface stays intact; otherwise, no HTTP/2 code would be reached.
         bad = good[:24] + mutated(rng, good[24:])
-        # The last frame closes the connection, after the frames before it have had their responses.
+        # The last frame closes the connection, after the frames before it have been answered.
         goaway = struct.pack(">I", 8)[1:] + b"\x07\0\0\0\0\0" + bytes(8)
         cases.append(bad + goaway)
     # After a truncated frame the node waits for the rest, so the waits must overlap.
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
-        responses = list(pool.map(lambda case: target.send("h2", case), cases))
-    for response in responses:
-        outcomes["mutated frames: answered" if response else "mutated frames: closed" if response == b"" else "mutated frames: no end"] += 1
-    return outcomes, wrong
+        answers = list(pool.map(lambda case: target.ask("h2", case), cases))
+    for answer in answers:
+        seen["mutated frames: answered" if answer else "mutated frames: closed" if answer == b"" else "mutated frames: no end"] += 1
+    return seen, wrong
 
 
 def head(path, content_type, token, extra=()):
@@ -223,7 +223,7 @@ def head(path, content_type, token, extra=()):
     return fields + [field for field in extra if field[0] != "te"] + [field for field in extra if field[0] == "te"]
 
 
-def grpc(target, rng, outcomes, wrong):
+def grpc(target, rng, seen, wrong):
     """Makes calls with valid frames and invalid content."""
     cases = [(ECHO, "application/grpc", body, []) for body in GRPC_BODIES]
     cases += [(HELLO, "application/grpc", body, []) for body in GRPC_BODIES]
@@ -235,22 +235,22 @@ def grpc(target, rng, outcomes, wrong):
     for path, kind, body, extra in cases:
         for token in (TOKEN, ""):
             outcome = call(target, head(path, kind, token, extra), body)
-            description = f"{path[:60]} as {kind!r} with {body[:20]!r} {extra} {'with a token' if token else ''}"
+            what = f"{path[:60]} as {kind!r} with {body[:20]!r} {extra} {'with a token' if token else ''}"
             match outcome:
                 case ("grpc", code):
-                    outcomes[f"grpc-status {code}"] += 1
+                    seen[f"grpc-status {code}"] += 1
                     if code not in FITTING:
-                        wrong.append(f"grpc-status {code} for {description}")
+                        wrong.append(f"grpc-status {code} for {what}")
                 case ("http", status, media):
-                    outcomes[f"HTTP {status}"] += 1
+                    seen[f"HTTP {status}"] += 1
                     if status >= 500 or (status >= 400 and media != "application/problem+json"):
-                        wrong.append(f"HTTP {status} {media} for {description}")
+                        wrong.append(f"HTTP {status} {media} for {what}")
                 case ("reset", code):
-                    outcomes[f"reset {code}"] += 1
+                    seen[f"reset {code}"] += 1
                 case other:
-                    outcomes[str(other)] += 1
+                    seen[str(other)] += 1
                     if other == "no end":
-                        wrong.append(f"no end of {description}")
+                        wrong.append(f"no end of {what}")
 
 
 def call(target, fields, body):
@@ -273,10 +273,10 @@ def call(target, fields, body):
                 for event in connection.receive_data(data):
                     match event:
                         case h2.events.ResponseReceived() | h2.events.TrailersReceived():
-                            received = {name: value for name, value in event.headers}
-                            status = int(received.get(":status", status or 0))
-                            media = received.get("content-type", media)
-                            code = int(received["grpc-status"]) if "grpc-status" in received else code
+                            found = {name: value for name, value in event.headers}
+                            status = int(found.get(":status", status or 0))
+                            media = found.get("content-type", media)
+                            code = int(found["grpc-status"]) if "grpc-status" in found else code
                         case h2.events.StreamReset():
                             return ("grpc", code) if code is not None else ("reset", event.error_code)
                         case h2.events.ConnectionTerminated():
@@ -297,8 +297,8 @@ def call(target, fields, body):
 def main():
     kind, address, ca, seed, mutations = sys.argv[1:]
     rng = random.Random(int(seed))
-    outcomes, wrong = {"http1": http1, "http2": http2}[kind](Target(address, ca), rng, int(mutations))
-    print(", ".join(f"{count} × {description}" for description, count in sorted(outcomes.items())))
+    seen, wrong = {"http1": http1, "http2": http2}[kind](Target(address, ca), rng, int(mutations))
+    print(", ".join(f"{count} × {what}" for what, count in sorted(seen.items())))
     for each in wrong:
         print(each)
     return 1 if wrong else 0

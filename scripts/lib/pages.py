@@ -30,7 +30,7 @@ import os
 import re
 import subprocess
 
-# Options of blocks that only run on request.
+# Options of blocks that only run when asked for.
 SPECIAL = ("clone", "example", "host", "skip")
 STEP = re.compile(
     r"^(?:#+ (?P<heading>[^\n]+)|<!-- (?P<action>needs|stop|running|instead|type): (?P<what>[^\n]*) -->"
@@ -52,9 +52,9 @@ def anchor(heading):
 
 def steps(text):
     """Yields the heading above each block or action of a page, the block or action, and the output shown below it, or None."""
-    matches = list(STEP.finditer(text))
+    found = list(STEP.finditer(text))
     heading = ""
-    for step, following in zip(matches, [*matches[1:], None]):
+    for step, following in zip(found, [*found[1:], None]):
         if step["heading"]:
             heading = step["heading"]
         else:

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from pages import anchor, options, special, steps
 
-TIMEOUT = 30
+PATIENCE = 30
 # Maximum seconds for a block: one builds a program with its dependencies, and one in a new clone builds everything.
 BLOCK_TIMEOUT = 1200
 CLONE_TIMEOUT = 3600
@@ -77,24 +77,24 @@ def pattern(expected):
     return re.compile("".join(r"(?:.*\n)*?" if line == "…" else re.escape(line).replace("…", ".*") + "\n" for line in lines))
 
 
-def converse(command, typed):
+def converse(command, answer):
     """Runs a command in a terminal, and answers its questions. Returns its exit code and what the terminal showed."""
     process, terminal = pty.fork()
     if process == 0:
         os.execvp(command[0], command)
-    output = ""
+    shown = ""
     signal.alarm(BLOCK_TIMEOUT)
     while True:
         try:
-            output += os.read(terminal, 4096).decode(errors="replace")
+            shown += os.read(terminal, 4096).decode(errors="replace")
         except OSError:
             # The command has ended.
             break
-        if QUESTION.search(output):
-            os.write(terminal, f"{typed}\n".encode())
+        if QUESTION.search(shown):
+            os.write(terminal, f"{answer}\n".encode())
     signal.alarm(0)
     os.close(terminal)
-    return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]), output
+    return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]), shown
 
 
 class Reader:
@@ -109,8 +109,8 @@ class Reader:
         self.background = {}
         # The process groups of the blocks, whose jobs may outlive them.
         self.groups = []
-        self.typed = ""
-        self.output = ""
+        self.answer = ""
+        self.shown = ""
 
     def here(self, text):
         """Returns the text with this run's ports."""
@@ -132,7 +132,7 @@ class Reader:
             if step["action"] == "needs":
                 skipped = None if self.only or is_possible(page, heading, step["what"]) else heading
             elif step["action"]:
-                self.perform(step["action"], step["what"])
+                self.act(step["action"], step["what"])
                 done += step["action"] == "running" and not self.only
             elif step["language"] in ("sh", "console"):
                 if special(step) == self.only:
@@ -145,13 +145,13 @@ class Reader:
             sys.exit(f"{page}: there is nothing to run")
         print(f"{page}: {done} blocks behaved as it says", flush=True)
 
-    def perform(self, action, argument):
+    def act(self, action, what):
         if action == "type":
-            self.typed = argument
+            self.answer = what
         elif action == "stop" and not self.hosts:
-            self.interrupt(self.background.pop(argument))
+            self.interrupt(self.background.pop(what))
         elif not self.only:
-            self.start(argument, "Ctrl-C stops all nodes." if action == "running" else None)
+            self.start(what, "Ctrl-C stops all nodes." if action == "running" else None)
 
     def run(self, block, expected):
         if block["language"] == "console":
@@ -161,11 +161,11 @@ class Reader:
             self.start(block["body"], expected)
         else:
             self.execute(block["body"], expected, int(options(block).get("exit", 0)), options(block).get("host"))
-        self.typed = ""
+        self.answer = ""
 
     def recalled(self, command):
         """Returns the command with what was printed in place of words with `…`."""
-        return re.sub(r"\S*…\S*", lambda word: re.findall(re.escape(word[0]).replace("…", r"\S+"), self.output)[-1], command)
+        return re.sub(r"\S*…\S*", lambda word: re.findall(re.escape(word[0]).replace("…", r"\S+"), self.shown)[-1], command)
 
     def folder(self):
         if not os.path.exists(self.state):
@@ -183,8 +183,8 @@ class Reader:
         if host:
             command = [ON_HOST, self.hosts, host, *command]
         if self.only == "host":
-            code, printed = converse(command, self.typed)
-            self.output += printed
+            code, printed = converse(command, self.answer)
+            self.shown += printed
         else:
             timeout = CLONE_TIMEOUT if self.only else BLOCK_TIMEOUT
             shell = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True)
@@ -204,7 +204,7 @@ class Reader:
         enter = "" if self.only == "clone" else self.enter()
         process = subprocess.Popen(["bash", "-c", enter + "exec env " + body.strip()], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True)
         self.background[body.strip()] = process
-        deadline = time.monotonic() + (CLONE_TIMEOUT if self.only else TIMEOUT)
+        deadline = time.monotonic() + (CLONE_TIMEOUT if self.only else PATIENCE)
         while expected is not None:
             with open(log.name, encoding="utf-8") as file:
                 printed = file.read()
@@ -214,8 +214,8 @@ class Reader:
                 self.fail(body, "did not print this in time", printed, expected)
             time.sleep(0.1)
 
-    def fail(self, body, reason, printed, expected=None):
-        text = f"--- the block\n{body}\n--- {reason}\n{printed}"
+    def fail(self, body, why, printed, expected=None):
+        text = f"--- the block\n{body}\n--- {why}\n{printed}"
         raise SystemExit(text + (f"--- instead of\n{expected}" if expected is not None else ""))
 
     @staticmethod
@@ -223,7 +223,7 @@ class Reader:
         if process.poll() is None:
             process.send_signal(signal.SIGINT)
             try:
-                process.wait(TIMEOUT)
+                process.wait(PATIENCE)
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
 

@@ -3,7 +3,7 @@
 import json
 import statistics
 
-from harness.bench.own_gossip import HEADERS, NEWCOMER_TIMEOUT
+from harness.bench.own_gossip import HEADERS, NEWCOMER_PATIENCE
 from harness.bench.tables import Ratios
 
 OTHERS = {"serf": "Serf"}
@@ -22,32 +22,32 @@ def typical(tries, key):
     return statistics.median(each[key] for each in tries)
 
 
-class GossipResults:
+class Answers:
     """The results of one run, by system and number of nodes."""
 
     def __init__(self):
-        self.results = {}
+        self.found = {}
 
     def add(self, result):
         """Adds a result, and returns lines about it."""
-        self.results.setdefault((result["system"], result["nodes"]), {}).update(result)
+        self.found.setdefault((result["system"], result["nodes"]), {}).update(result)
         lines = [*course(result), *(details(result) if result["system"] == "ours" else [])]
         if "trouble" in result:
             lines.append(("stopped", result["trouble"]))
         head = f"\n{result['nodes']} nodes, {OTHERS.get(result['system'], result['system'])}"
-        return "\n".join([head, *(f"  {description:58} {figure}" for description, figure in lines)])
+        return "\n".join([head, *(f"  {what:58} {figure}" for what, figure in lines)])
 
     def tables(self, markdown):
         table = Ratios(*OTHERS.values())
-        for nodes in sorted({nodes for _, nodes in self.results}):
+        for nodes in sorted({nodes for _, nodes in self.found}):
             for question, digits, key, read in QUESTIONS:
-                results = [self.results.get((who, nodes), {}) for who in ("ours", *OTHERS)]
-                ours, *others = (read(result[key]) if key in result else None for result in results)
-                others = [None if other is None else (other, ours / other if ours and other else None) for other in others]
-                table.add_row(question.format(nodes), ours, digits, others)
+                results = [self.found.get((who, nodes), {}) for who in ("ours", *OTHERS)]
+                found, *others = (read(result[key]) if key in result else None for result in results)
+                others = [None if other is None else (other, found / other if found and other else None) for other in others]
+                table.ask(question.format(nodes), found, digits, others)
         stopped = [
             f"Not finished: {OTHERS.get(who, who)}, {nodes} nodes: {result['trouble'].splitlines()[0]}"
-            for (who, nodes), result in self.results.items()
+            for (who, nodes), result in self.found.items()
             if "trouble" in result
         ]
         return [table.text(markdown), *stopped] if table.rows else stopped
@@ -66,11 +66,11 @@ def course(result):
         yield "join, from the last start", three(result["join"]["from_last"], ".2f") + " s"
     if "idle" in result:
         yield "idle: bytes of a node on the wire, with IP headers", f"{result['idle']['wire_bytes_per_second']:.0f} B/s"
-    for key, label in (("change", "one change until all know it"), ("rejoin", "start until alive"), ("kill", "SIGKILL until down")):
+    for key, words in (("change", "one change until all know it"), ("rejoin", "start until alive"), ("kill", "SIGKILL until down")):
         if key in result:
             middle = {which: typical(result[key], which) for which in ("min", "median", "max")}
             worst = max(each["max"] for each in result[key])
-            yield f"{label}: first / median / last", f"{three(middle, '.2f')} s, worst try {worst:.2f} s"
+            yield f"{words}: first / median / last", f"{three(middle, '.2f')} s, worst try {worst:.2f} s"
 
 
 def details(result):
@@ -99,9 +99,9 @@ def details(result):
         whole = [each for each in result["newcomer"] if each is not None]
         late = len(result["newcomer"]) - len(whole)
         times = f"{statistics.median(whole):.2f} s, worst {max(whole):.2f} s, " if whole else ""
-        yield "start until it sees all: median", f"{times}not within {NEWCOMER_TIMEOUT} s: {late} of {late + len(whole)}"
+        yield "start until it sees all: median", f"{times}not within {NEWCOMER_PATIENCE} s: {late} of {late + len(whole)}"
     if "revoke" in result:
-        acknowledged, refused = (typical(result["revoke"], key) for key in ("answered", "refused"))
-        yield "a token revoked: until p2pctl returns, until all refuse it", f"{acknowledged:.2f}, {refused:.2f} s"
+        answered, refused = (typical(result["revoke"], key) for key in ("answered", "refused"))
+        yield "a token revoked: until p2pctl returns, until all refuse it", f"{answered:.2f}, {refused:.2f} s"
     for key, value in result.get("counters", result.get("unfinished", {})).items():
         yield f"  {key}", json.dumps(value)

@@ -71,7 +71,7 @@ def start_nodes(folder: str, stack: ExitStack) -> Members:
     def see_all_alive() -> bool:
         for log in logs:
             log.read()
-        return all(log.entered_at(names, "alive") for log in logs)
+        return all(log.seen(names, "alive") for log in logs)
 
     return Members([log.node.pid for log in logs], see_all_alive)
 

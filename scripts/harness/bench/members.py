@@ -34,7 +34,7 @@ class MemberLog:
                 self.states[event["member"]], self.since[event["member"]] = event["to"], at
                 self.counts[event["to"]] = self.counts.get(event["to"], 0) + 1
 
-    def entered_at(self, names, state):
+    def seen(self, names, state):
         """Returns when the last of `names` entered `state`, or None unless all of them are in it."""
         if all(self.states.get(name) == state for name in names):
             return max(self.since[name] for name in names)

@@ -18,22 +18,22 @@ from harness.nodes import Cluster
 from harness.process import Trouble, wait_for
 
 # Seconds between two reads of the logs. This does not limit the precision, because the logs have timestamps.
-POLL_INTERVAL = 0.25
+PAUSE = 0.25
 # The first port, below the system's ephemeral range, because there will be many outgoing connections.
 FIRST_PORT = 10_000
 # Memory needed for each node, and for both ends of each connection, in bytes.
-NODE_MEMORY, CONNECTION_MEMORY = 32 << 20, 160 << 10
+NODE_ROOM, CONNECTION_ROOM = 32 << 20, 160 << 10
 # Size of the IP and TCP headers of a packet on loopback, with timestamps.
 HEADERS = 52
 # Seconds between two changes.
 CALM = 2
 # Maximum seconds until a restarted node sees all others.
-NEWCOMER_TIMEOUT = 20
+NEWCOMER_PATIENCE = 20
 # With more nodes than this, polling is too slow to tell when the last one refused a token.
-POLLED_NODES_MAX = 16
+ASKED_AT_MOST = 16
 
 
-def check_capacity(nodes):
+def check_room(nodes):
     """Refuses more nodes than this machine can run."""
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
@@ -41,7 +41,7 @@ def check_capacity(nodes):
         raise Trouble(f"{nodes} nodes are too many here: the limit of open files is {files}, but a process needs {3 * nodes + 100}")
     with open("/proc/meminfo") as memory:
         available = next(int(line.split()[1]) * 1024 for line in memory if line.startswith("MemAvailable:"))
-    needed = nodes * NODE_MEMORY + nodes * nodes * CONNECTION_MEMORY
+    needed = nodes * NODE_ROOM + nodes * nodes * CONNECTION_ROOM
     if available < needed:
         raise Trouble(f"{nodes} nodes are too many here: {available >> 20} MiB of memory are free, but {needed >> 20} MiB are needed")
 
@@ -101,22 +101,22 @@ class Measurement:
         node = self.cluster.start(name, port=self.ports[name])
         self.logs[name] = MemberLog(node)
 
-    def wait(self, logs, members, state, description, timeout=None):
+    def wait(self, logs, members, state, what, patience=None):
         """Waits until each of `logs` shows `members` in `state`, and returns when each did."""
-        timeout = timeout or self.arguments.patience
-        end = time.time() + timeout
+        patience = patience or self.arguments.patience
+        end = time.time() + patience
         while True:
             for log in logs:
                 log.read()
-            times = [log.entered_at(members, state) for log in logs]
+            times = [log.seen(members, state) for log in logs]
             if None not in times:
                 return times
             if time.time() > end:
-                raise Trouble(f"not within {timeout:.0f} s: {description}; {times.count(None)} of {len(times)} nodes are late")
-            time.sleep(POLL_INTERVAL)
+                raise Trouble(f"not within {patience:.0f} s: {what}; {times.count(None)} of {len(times)} nodes are late")
+            time.sleep(PAUSE)
 
     def run(self):
-        check_capacity(len(self.names))
+        check_room(len(self.names))
         self.join()
         self.idle()
         tries = self.arguments.tries
@@ -124,7 +124,7 @@ class Measurement:
         for names, key, how, state in ((victims[0], "change", signal.SIGTERM, "left"), (victims[1], "kill", signal.SIGKILL, "down")):
             for name in names:
                 self.lose(name, key, how, state)
-        for _ in range(tries if len(self.names) <= POLLED_NODES_MAX else 0):
+        for _ in range(tries if len(self.names) <= ASKED_AT_MOST else 0):
             self.revoke()
         self.result["counters"] = self.troubles(scrape(self.nodes()))
 
@@ -146,10 +146,10 @@ class Measurement:
         try:
             whole = self.wait(self.logs.values(), self.names, "alive", "all members alive")
         except Trouble:
-            alive_counts = [list(log.states.values()).count("alive") for log in self.logs.values()]
+            seen = [list(log.states.values()).count("alive") for log in self.logs.values()]
             logs, cpu = self.logs.values(), spread([node.cpu_seconds() for node in self.nodes()])
             storm = {state: count(logs, state) for state in ("suspect", "down")}
-            self.result["unfinished"] = {"alive_seen": spread(alive_counts), "cpu_seconds": cpu, **storm}
+            self.result["unfinished"] = {"alive_seen": spread(seen), "cpu_seconds": cpu, **storm}
             raise
         cpu = [node.cpu_seconds() for node in self.nodes()]
         ends, taken = established(), scrape(self.nodes())
@@ -218,7 +218,7 @@ class Measurement:
         self.result.setdefault(key, []).append(spread([at - began for at in lost]))
         self.result.setdefault("rejoin", []).append(spread([at - again for at in back]))
         try:
-            whole = self.wait([self.logs[name]], self.names, "alive", "all alive", NEWCOMER_TIMEOUT)[0] - again
+            whole = self.wait([self.logs[name]], self.names, "alive", "all alive", NEWCOMER_PATIENCE)[0] - again
         except Trouble:
             whole = None
         self.result.setdefault("newcomer", []).append(whole)
@@ -235,13 +235,13 @@ class Measurement:
             out.write(token)
         began = time.monotonic()
         self.cluster.p2pctl("token", "revoke", "--token", f"@{token_file}")
-        acknowledged = time.monotonic() - began
+        answered = time.monotonic() - began
         for node in self.nodes():
             # A node that refuses the token will not accept it again, so checking them in turn is enough.
             wait_for(lambda node=node: status(node) == 401, f"{node.name} refuses the token")
             refused = time.monotonic() - began
             node.forget_connection()
-        self.result.setdefault("revoke", []).append({"answered": acknowledged, "refused": refused})
+        self.result.setdefault("revoke", []).append({"answered": answered, "refused": refused})
 
 
 def measure(arguments, folder, number):

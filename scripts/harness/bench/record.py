@@ -45,13 +45,13 @@ def machine(folder):
     before = Others()
     time.sleep(1)
     built = subprocess.run([program(folder, "p2pctl"), "--version"], capture_output=True, text=True, timeout=10).stdout.split()
-    argv = [argument for argument in sys.argv[1:] if argument != "--no-build"]
+    words = [word for word in sys.argv[1:] if word != "--no-build"]
     with open("/proc/cpuinfo") as info:
         models = [line.split(":")[1].strip() for line in info if line.startswith("model name")]
     return {
         "kind": "machine",
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        "command": " ".join([os.path.relpath(os.path.abspath(sys.argv[0]), ROOT), *argv]),
+        "command": " ".join([os.path.relpath(os.path.abspath(sys.argv[0]), ROOT), *words]),
         "build": f"P2P Core {built[1]}",
         "cores": len(os.sched_getaffinity(0)),
         "processor": models[0] if models else platform.machine(),
@@ -132,21 +132,21 @@ class Run:
 
     def measured(self):
         """Returns the parts that have results."""
-        return [part for part, results in self.parts.items() if results.tables(markdown=True)]
+        return [part for part, found in self.parts.items() if found.tables(markdown=True)]
 
     def write(self, pages):
         """Replaces the text between the marks of each measured part. `pages`: part → the page that shows it."""
         for part in self.measured():
-            before, _, after = split_page(pages[part], part)
+            before, _, after = place(pages[part], part)
             with open(pages[part], "w") as file:
                 file.write(f"{before}\n{self.text(part, markdown=True)}\n\n{after}")
 
 
-def split_page(page, part):
+def place(page, part):
     """Returns the page's text before, between and after the marks of a part."""
     with open(page) as file:
         text = file.read()
-    match = re.fullmatch(rf"(.*<!-- {part}: [^\n]* -->\n)(.*)(<!-- end of {part} -->.*)", text, re.DOTALL)
-    if match is None:
+    found = re.fullmatch(rf"(.*<!-- {part}: [^\n]* -->\n)(.*)(<!-- end of {part} -->.*)", text, re.DOTALL)
+    if found is None:
         raise Trouble(f"{page} has no place for these tables: lines <!-- {part}: ... --> and <!-- end of {part} -->")
-    return match.groups()
+    return found.groups()

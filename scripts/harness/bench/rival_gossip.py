@@ -14,7 +14,7 @@ import time
 
 from harness.namespaces import loopback
 from harness.process import Trouble
-from harness.bench.own_gossip import CALM, FIRST_PORT, POLL_INTERVAL, spread
+from harness.bench.own_gossip import CALM, FIRST_PORT, PAUSE, spread
 
 # The first port for `serf tags`, on which Serf's agents listen.
 RPC_PORT = FIRST_PORT + 5_000
@@ -27,12 +27,12 @@ VALUE = "another-abcdefghijklmnopq"
 class Serf:
     """Agents by number, and what each knows about the others."""
 
-    def __init__(self, program, count, timeout):
-        self.program, self.count, self.timeout = program, count, timeout
+    def __init__(self, program, count, patience):
+        self.program, self.count, self.patience = program, count, patience
         self.members, self.children = set(range(count)), {}
         # (observer, subject, whether this is about a change) → state, and when the observer learned it, in Unix time.
         self.known = {}
-        self.last_lines = collections.deque(maxlen=5)
+        self.last_words = collections.deque(maxlen=5)
 
     def follow(self, name, command, event):
         """Starts a process, and records what `event` returns for its lines."""
@@ -42,28 +42,28 @@ class Serf:
 
     def listen(self, lines, event):
         for line in lines:
-            parsed = event(line)
-            if parsed is None:
-                self.last_lines.append(line.strip())
+            found = event(line)
+            if found is None:
+                self.last_words.append(line.strip())
                 continue
-            at, who, of, state = parsed
+            at, who, of, state = found
             key = who, of, state == "changed"
             if self.known.get(key, (None,))[0] != state:
                 self.known[key] = state, at
 
     def wait(self, who, of, state):
         """Waits until each member in `who` knows all members in `of` to be in `state`, and returns when each did."""
-        end = time.time() + self.timeout
+        end = time.time() + self.patience
         while True:
             known = [[self.known.get((each, other, state == "changed"), (None, 0)) for other in of] for each in who]
-            if all(actual == state for row in known for actual, _ in row):
+            if all(found == state for row in known for found, _ in row):
                 return [max(at for _, at in row) for row in known]
-            late = sum(any(actual != state for actual, _ in row) for row in known)
+            late = sum(any(found != state for found, _ in row) for row in known)
             if any(child.poll() is not None for child in self.children.values()):
-                raise Trouble(f"a process has exited: {' '.join(self.last_lines)}")
+                raise Trouble(f"a process has exited: {' '.join(self.last_words)}")
             if time.time() > end:
-                raise Trouble(f"not within {self.timeout:.0f} s: {state}; {late} of {len(who)} members are late")
-            time.sleep(POLL_INTERVAL)
+                raise Trouble(f"not within {self.patience:.0f} s: {state}; {late} of {len(who)} members are late")
+            time.sleep(PAUSE)
 
     def __enter__(self):
         return self
@@ -74,19 +74,19 @@ class Serf:
         for child in self.children.values():
             child.wait()
 
-    def start(self, location=lambda _: ([], "127.0.0.1")):
-        """`location` returns the prefix of a member's command, and its IP address."""
+    def start(self, place=lambda _: ([], "127.0.0.1")):
+        """`place` returns the prefix of a member's command, and its IP address."""
         for member in range(self.count):
-            prefix, address = location(member)
+            prefix, address = place(member)
             command = [*prefix, self.program, "agent", f"-node=node-{member}", f"-bind={address}:{FIRST_PORT + member}"]
-            command += [f"-rpc-addr=127.0.0.1:{RPC_PORT + member}", f"-retry-join={location(0)[1]}:{FIRST_PORT}", "-retry-interval=1s"]
+            command += [f"-rpc-addr=127.0.0.1:{RPC_PORT + member}", f"-retry-join={place(0)[1]}:{FIRST_PORT}", "-retry-interval=1s"]
             self.follow(member, command, lambda line, member=member: self.event(member, line))
 
     @staticmethod
     def event(member, line):
         # Serf's own timestamps have only whole seconds.
-        match = SERF_EVENT.search(line)
-        return match and (time.time(), member, int(match[2]), SERF_STATES[match[1]])
+        found = SERF_EVENT.search(line)
+        return found and (time.time(), member, int(found[2]), SERF_STATES[found[1]])
 
     def change(self, member):
         command = [self.program, "tags", f"-rpc-addr=127.0.0.1:{RPC_PORT + member}", "-set", f"change={VALUE}"]
@@ -108,50 +108,50 @@ def find(names):
     if serf is None:
         print("serf is not installed: skipped (Debian: apt-get install --no-install-recommends serf)")
         return {}, []
-    output = subprocess.run([serf, "version"], capture_output=True, text=True, timeout=10).stdout
-    return {"serf": functools.partial(Serf, serf)}, [f"Serf {output.split()[0]}"]
+    said = subprocess.run([serf, "version"], capture_output=True, text=True, timeout=10).stdout
+    return {"serf": functools.partial(Serf, serf)}, [f"Serf {said.split()[0]}"]
 
 
-def measure(competitor, arguments):
+def measure(rival, arguments):
     """Measures another system. The result has the same structure as in own_gossip.py."""
     result, chosen = {}, random.Random(arguments.seed)
-    changing, killed = (chosen.sample(range(1, competitor.count), arguments.tries) for _ in range(2))
-    with competitor:
+    changing, killed = (chosen.sample(range(1, rival.count), arguments.tries) for _ in range(2))
+    with rival:
         try:
-            result["join"] = join(competitor)
+            result["join"] = join(rival)
             time.sleep(arguments.rest)
             sent, began = loopback()[0], time.monotonic()
             time.sleep(arguments.window)
-            rate = (loopback()[0] - sent) / (time.monotonic() - began) / competitor.count
+            rate = (loopback()[0] - sent) / (time.monotonic() - began) / rival.count
             result["idle"] = {"wire_bytes_per_second": rate}
             for member in changing:
-                result.setdefault("change", []).append(change(competitor, member))
+                result.setdefault("change", []).append(change(rival, member))
             for member in killed:
-                result.setdefault("kill", []).append(kill(competitor, member))
+                result.setdefault("kill", []).append(kill(rival, member))
         except (Trouble, OSError, subprocess.TimeoutExpired) as trouble:
             result["trouble"] = str(trouble)
     return result
 
 
-def join(competitor):
+def join(rival):
     first = time.time()
-    competitor.start()
+    rival.start()
     last = time.time()
-    whole = competitor.wait(competitor.members, competitor.members, "alive")
+    whole = rival.wait(rival.members, rival.members, "alive")
     return {"from_first": spread([at - first for at in whole]), "from_last": spread([at - last for at in whole])}
 
 
-def change(competitor, member):
-    """Measures from when the member itself knows of its change, so that the delivery of the command is not included."""
+def change(rival, member):
+    """Measures from when the member itself knows of its change, so that the delivery of the command does not count."""
     time.sleep(CALM)
-    competitor.change(member)
-    began = competitor.wait([member], [member], "changed")[0]
-    return spread([at - began for at in competitor.wait(competitor.members - {member}, [member], "changed")])
+    rival.change(member)
+    began = rival.wait([member], [member], "changed")[0]
+    return spread([at - began for at in rival.wait(rival.members - {member}, [member], "changed")])
 
 
-def kill(competitor, member):
+def kill(rival, member):
     time.sleep(CALM)
-    competitor.members.remove(member)
+    rival.members.remove(member)
     began = time.time()
-    competitor.kill(member)
-    return spread([at - began for at in competitor.wait(competitor.members, [member], "down")])
+    rival.kill(member)
+    return spread([at - began for at in rival.wait(rival.members, [member], "down")])

@@ -16,16 +16,16 @@ class Table:
         self.rows.append([str(cell) for cell in cells])
 
     def text(self, markdown):
-        filled = [column for column in range(len(self.heading)) if any(row[column] for row in self.rows)]
-        heading, *rows = ([line[column] for column in filled] for line in (self.heading, *self.rows))
+        told = [column for column in range(len(self.heading)) if any(row[column] for row in self.rows)]
+        heading, *rows = ([line[column] for column in told] for line in (self.heading, *self.rows))
         if markdown:
             lines = [heading, ["---"] * len(heading), *rows]
             return "\n".join(re.sub(r"(?<=\|)  (?=\|)", " ", f"| {' | '.join(line)} |") for line in lines)
         lines = [heading, *rows]
         widths = [max(len(line[column]) for line in lines) for column in range(len(heading))]
         right = [all(FIGURE.fullmatch(row[column]) for row in rows) for column in range(len(widths))]
-        align = lambda cell, width, right: cell.rjust(width) if right else cell.ljust(width)  # noqa: E731
-        return "\n".join("  ".join(map(align, line, widths, right)).rstrip() for line in lines)
+        place = lambda cell, width, right: cell.rjust(width) if right else cell.ljust(width)  # noqa: E731
+        return "\n".join("  ".join(map(place, line, widths, right)).rstrip() for line in lines)
 
 
 class Ratios(Table):
@@ -34,13 +34,13 @@ class Ratios(Table):
     def __init__(self, *others):
         super().__init__("", "ours", *others)
 
-    def add_row(self, question, ours, digits, others=()):
+    def ask(self, question, found, digits, others=()):
         """Adds a row. `others` has (figure, ratio or None) or None for each column."""
-        if ours is None and not any(others):
+        if found is None and not any(others):
             return
         beside = [f"{other[0]:,.{digits}f}{bracketed(other[1])}" if other else "" for other in others]
         beside += [""] * (len(self.heading) - 2 - len(beside))
-        self.row(question, "" if ours is None else f"{ours:,.{digits}f}", *beside)
+        self.row(question, "" if found is None else f"{found:,.{digits}f}", *beside)
 
 
 def bracketed(ratio):

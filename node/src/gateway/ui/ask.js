@@ -8,18 +8,17 @@ const PAGES = 10;
 // The access token. It is kept here only: not in a cookie, in storage or in the address.
 let token = "";
 // How far the node's clock is ahead of this one, in milliseconds.
-let clockOffset = 0;
-// Aborts the requests in flight, when the page is hidden or the credentials change.
-let abortController = new AbortController();
+let ahead = 0;
+let hidden = new AbortController();
 
-const now = () => Date.now() + clockOffset;
+const now = () => Date.now() + ahead;
 
 // A failed request. `status` is 0 if there was no response at all.
-class RequestError extends Error {
-  constructor(status, message, retryAfterSeconds = 0) {
-    super(message);
+class Refusal extends Error {
+  constructor(status, why, pause = 0) {
+    super(why);
     this.status = status;
-    this.retryDelay = retryAfterSeconds * 1000;
+    this.pause = pause * 1000;
   }
   // Whether other credentials would help.
   get denied() {
@@ -28,28 +27,28 @@ class RequestError extends Error {
 }
 
 // The body of a successful response. The timeout covers the body, too.
-async function fetchText(path) {
-  let response, body;
+async function ask(path) {
+  let answer, body;
   try {
-    response = await fetch(path, {
+    answer = await fetch(path, {
       headers: token ? { authorization: `Bearer ${token}` } : {},
       cache: "no-store",
-      signal: AbortSignal.any([abortController.signal, AbortSignal.timeout(DEADLINE)]),
+      signal: AbortSignal.any([hidden.signal, AbortSignal.timeout(DEADLINE)]),
     });
-    const date = Date.parse(response.headers.get("date"));
-    // The header has whole seconds only, so the node's time is taken to be in the middle of that second.
-    if (Math.abs(date + 500 - now()) > 1500) clockOffset = date + 500 - Date.now();
-    body = await response.text();
+    const date = Date.parse(answer.headers.get("date"));
+    // The header has whole seconds only.
+    if (Math.abs(date + 500 - now()) > 1500) ahead = date + 500 - Date.now();
+    body = await answer.text();
   } catch (error) {
-    throw new RequestError(0, error.name === "TimeoutError" ? `no response within ${DEADLINE / 1000} s` : "no connection");
+    throw new Refusal(0, error.name === "TimeoutError" ? `no response within ${DEADLINE / 1000} s` : "no connection");
   }
-  if (response.ok) return body;
+  if (answer.ok) return body;
   const problem = await new Response(body).json().catch(() => ({}));
-  const message = problem.detail ?? `HTTP ${response.status} at ${path.split("?")[0]}`;
-  throw new RequestError(response.status, message, Number(response.headers.get("retry-after")));
+  const why = problem.detail ?? `HTTP ${answer.status} at ${path.split("?")[0]}`;
+  throw new Refusal(answer.status, why, Number(answer.headers.get("retry-after")));
 }
 
-const json = async (path) => JSON.parse(await fetchText(path));
+const json = async (path) => JSON.parse(await ask(path));
 
 // The result of `request`, or its refusal if the viewer may not see that part of the page. Any other failure is thrown.
 async function ifAllowed(request) {
@@ -61,9 +60,8 @@ async function ifAllowed(request) {
   }
 }
 
-// Why `text` cannot be a token, if it has a character that tokens never have. For some of those characters, `fetch` would fail
-// with the same error as for a dead node.
-function tokenError(text) {
+// Why `text` is no token, if it has a character that none has. `fetch` would fail for some as it does for a dead node.
+function flawOf(text) {
   const [character] = /[^\w.-]/u.exec(text) ?? [];
   if (character === undefined) return undefined;
   const code = character.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");

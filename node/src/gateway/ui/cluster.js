@@ -4,8 +4,8 @@
 const ROWS = 25;
 // Members added by each request for more.
 const MORE = 100;
-// Maximum number of members that each get a cell on the map; beyond it, only the members that are not alive get one.
-const MAP_CELLS_MAX = 2000;
+// Maximum number of members that each get a place on the map; beyond it, only those that are not alive do.
+const PLACES = 2000;
 // Maximum number of members for which the map shows names.
 const NAMED = 48;
 const STATES = ["down", "suspect", "alive", "left"];
@@ -16,14 +16,14 @@ const sort = { key: "state", down: false };
 
 // Whole days until a certificate expires.
 const days = (node) => Math.floor((Date.parse(node.cert_expires_at) - now()) / 86_400_000);
-const displayState = (node) => (node.evicted ? "evicted" : node.state);
+const standing = (node) => (node.evicted ? "evicted" : node.state);
 // The state of a service at a node.
-const serviceState = (node, service) => (node.state === "alive" ? (node.service_states?.[service] ?? "serving") : node.state);
+const serves = (node, service) => (node.state === "alive" ? (node.service_states?.[service] ?? "serving") : node.state);
 
 // The words that the filter searches.
-function searchTerms(node) {
+function words(node) {
   const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
-  const facts = [`state=${displayState(node)}`, `role=${node.role}`, `zone=${node.zone}`, `version=${node.version}`];
+  const facts = [`state=${standing(node)}`, `role=${node.role}`, `zone=${node.zone}`, `version=${node.version}`];
   const services = node.services.map((service) => `service=${service}`);
   return [node.node_id, ...facts, ...labels, ...services, ...node.addresses].map((word) => word.toLowerCase());
 }
@@ -41,16 +41,15 @@ const KEYS = {
 };
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
-// The members that match the filter, in the order of the table.
-function filteredNodes() {
-  const all = nodes.map((node) => [node, searchTerms(node)]);
+function chosen() {
+  const all = nodes.map((node) => [node, words(node)]);
   // zone=eu-1 does not match zone=eu-10, but zone=eu, typed halfway, matches both.
-  const matcherFor = (typed) => {
-    const isWholeTerm = typed.includes("=") && all.some(([, terms]) => terms.includes(typed));
-    return isWholeTerm ? (terms) => terms.includes(typed) : (terms) => terms.some((term) => term.includes(typed));
+  const means = (asked) => {
+    const whole = asked.includes("=") && all.some(([, known]) => known.includes(asked));
+    return whole ? (known) => known.includes(asked) : (known) => known.some((word) => word.includes(asked));
   };
-  const tests = $("filter").value.toLowerCase().split(/\s+/).filter(Boolean).map(matcherFor);
-  const found = all.filter(([, terms]) => tests.every((test) => test(terms))).map(([node]) => node);
+  const tests = $("filter").value.toLowerCase().split(/\s+/).filter(Boolean).map(means);
+  const found = all.filter(([, known]) => tests.every((test) => test(known))).map(([node]) => node);
   const key = KEYS[sort.key];
   const order = (a, b) => (typeof a === "string" ? byName(a, b) : a === b ? 0 : a - b);
   const keyed = found.map((node) => [key(node), node]);
@@ -62,24 +61,23 @@ const name = (node) => el("button.link", { "data-node": node.node_id }, node.nod
 
 const path = (node) => (node.via ? `via ${node.via.join(", ")}` : node.outbound_only && !node.local_address ? "no relay" : "direct");
 
-// The days that are left of a member's certificate.
-function certificateDays(node) {
-  const daysLeft = days(node);
-  return el(daysLeft < 7 ? "b.bad" : "span", { title: `expires ${new Date(node.cert_expires_at).toLocaleString()}` }, daysLeft < 0 ? "expired" : `${count(daysLeft)}d`);
+function left(node) {
+  const many = days(node);
+  return el(many < 7 ? "b.bad" : "span", { title: `expires ${new Date(node.cert_expires_at).toLocaleString()}` }, many < 0 ? "expired" : `${count(many)}d`);
 }
 
 function drawMembers() {
-  const found = filteredNodes();
+  const found = chosen();
   table($("members"), [
     ["Node", ".id", name, "name"],
-    ["State", "", (node) => state(displayState(node)), "state"],
+    ["State", "", (node) => state(standing(node)), "state"],
     ["Role", ".w2", (node) => node.role, "role"],
     ["Zone", ".w2", (node) => node.zone || "–", "zone"],
     ["Address", ".w3", (node) => [node.addresses[0], node.via && path(node)].filter(Boolean).join(" ") || "–"],
     ["Version", ".w3", (node) => node.version, "version"],
     ["RTT", ".n", (node) => (node.rtt_ms == null ? "–" : `${node.rtt_ms.toFixed(1)} ms`), "rtt"],
     ["Changed", ".n", (node) => ago(node.last_change), "change"],
-    ["Cert", ".n.w1", certificateDays, "days"],
+    ["Cert", ".n.w1", left, "days"],
     ["Services", ".list.w2", (node) => node.services.join(", ") || "–", "services"],
   ], found.slice(0, rows), { sort });
   $("count").textContent = found.length < nodes.length ? `${count(found.length)} of ${count(nodes.length)}` : count(nodes.length);
@@ -88,43 +86,43 @@ function drawMembers() {
 }
 
 function drawSums() {
-  const countIn = (memberState) => nodes.filter((node) => node.state === memberState).length;
+  const of = (word) => nodes.filter((node) => node.state === word).length;
   const figure = (value, label, filter, kind = "") =>
     el(`button${value ? kind : ".none"}`, { "data-filter": filter, "aria-pressed": filter === $("filter").value }, el("b", {}, count(value)), label);
   const coordinators = nodes.filter((node) => node.role === "coordinator" && node.state === "alive").length;
   put($("sums"),
     figure(nodes.length, nodes.length === 1 ? "member" : "members", ""),
-    figure(countIn("alive"), "alive", "state=alive", ".alive"),
-    figure(countIn("suspect"), "suspect", "state=suspect", ".suspect"),
-    figure(countIn("down"), "down", "state=down", ".down"),
-    figure(countIn("left"), "left", "state=left"),
+    figure(of("alive"), "alive", "state=alive", ".alive"),
+    figure(of("suspect"), "suspect", "state=suspect", ".suspect"),
+    figure(of("down"), "down", "state=down", ".down"),
+    figure(of("left"), "left", "state=left"),
     figure(coordinators, coordinators === 1 ? "coordinator" : "coordinators", "role=coordinator"),
   );
 }
 
-// A block for each zone, coordinators first. Its heading says in words what the cells show, and filters the table, so that
-// nobody depends on seeing or hitting a cell.
+// A block for each zone, coordinators first. Its heading says in words what the places show, and filters the table, so that
+// nobody depends on seeing or hitting a place.
 function drawMap() {
   const zones = Map.groupBy(nodes, (node) => node.zone);
-  const crowded = nodes.length > MAP_CELLS_MAX;
-  const cell = (node) =>
-    el(`i.${node.state}.${node.role}`, { "data-node": node.node_id, title: `${node.node_id}: ${node.role}, ${displayState(node)}` }, nodes.length <= NAMED ? node.node_id : undefined);
+  const crowded = nodes.length > PLACES;
+  const place = (node) =>
+    el(`i.${node.state}.${node.role}`, { "data-node": node.node_id, title: `${node.node_id}: ${node.role}, ${standing(node)}` }, nodes.length <= NAMED ? node.node_id : undefined);
   const blocks = [...zones].sort(([a], [b]) => byName(a, b)).map(([zone, all]) => {
     const unwell = all.filter((node) => node.state !== "alive");
-    const shown = (crowded ? unwell.slice(0, MAP_CELLS_MAX) : all).toSorted((a, b) => byName(a.role, b.role) || byName(a.node_id, b.node_id));
+    const shown = (crowded ? unwell.slice(0, PLACES) : all).toSorted((a, b) => byName(a.role, b.role) || byName(a.node_id, b.node_id));
     const troubles = ["suspect", "down"].map((word) => [all.filter((node) => node.state === word).length, word]).filter(([many]) => many);
     const heading = el("p", {},
       zone ? el("button.link", { "data-filter": `zone=${zone}` }, zone) : "no zone",
       el("span.dim", {}, ` ${[plural(all.length, "member"), ...troubles.map(([many, word]) => `${count(many)} ${word}`)].join(", ")}`),
     );
-    return el("div", {}, heading, el("div.places", { "aria-hidden": "true" }, ...shown.map(cell)));
+    return el("div", {}, heading, el("div.places", { "aria-hidden": "true" }, ...shown.map(place)));
   });
   $("map").className = nodes.length <= NAMED ? "named" : "";
   put($("map"), ...blocks);
 }
 
-// The details of a member. `memberEvents` are the events that the node `entryNode` has recorded of it.
-function drawDetail(node, memberEvents, entryNode) {
+// The details of a member. `told` are the events that the answering node has of it.
+function drawDetail(node, told, by) {
   const fact = (label, ...value) => [el("dt", {}, label), el("dd", {}, ...value)];
   const addresses = node.addresses.flatMap((address, at) => {
     const url = URL.parse(`${location.protocol}//${address}/ui`);
@@ -132,7 +130,7 @@ function drawDetail(node, memberEvents, entryNode) {
   });
   const many = (items, show) => (items.length ? items.map((item) => el("p", {}, ...[show(item)].flat())) : ["–"]);
   put($("detail"),
-    el("form", { method: "dialog" }, el("h2", { id: "detail-title" }, node.node_id), state(displayState(node)), el("button", { "aria-label": "Close" }, "✕")),
+    el("form", { method: "dialog" }, el("h2", { id: "detail-title" }, node.node_id), state(standing(node)), el("button", { "aria-label": "Close" }, "✕")),
     el("dl", {},
       ...fact("In this state", "for ", ago(node.last_change)),
       ...fact("Role", node.role),
@@ -140,14 +138,14 @@ function drawDetail(node, memberEvents, entryNode) {
       ...fact("Address", ...addresses),
       ...fact("Path", path(node), node.outbound_only ? " (outbound-only)" : undefined),
       ...fact("Version", node.version),
-      ...fact("Round trip", node.rtt_ms == null ? `never measured by ${entryNode}` : `${node.rtt_ms.toFixed(1)} ms from ${entryNode}`),
-      ...fact("Certificate", certificateDays(node), ` left, until ${new Date(node.cert_expires_at).toLocaleString()}`),
+      ...fact("Round trip", node.rtt_ms == null ? `never measured by ${by}` : `${node.rtt_ms.toFixed(1)} ms from ${by}`),
+      ...fact("Certificate", left(node), ` left, until ${new Date(node.cert_expires_at).toLocaleString()}`),
       ...fact("Epoch", String(node.epoch)),
       ...fact("Labels", ...many(Object.entries(node.labels), ([label, value]) => [`${label} = `, el("bdi", {}, value)])),
-      ...fact("Services", ...many(node.services, (service) => [`${service} `, state(serviceState(node, service), serviceState(node, service).replace("_", " "))])),
+      ...fact("Services", ...many(node.services, (service) => [`${service} `, state(serves(node, service), serves(node, service).replace("_", " "))])),
     ),
-    el("h3", {}, `What ${entryNode} knows about it`),
-    el("ol", {}, ...memberEvents.map((event) => eventItem(event))),
+    el("h3", {}, `What ${by} knows about it`),
+    el("ol", {}, ...told.map((event) => happened(event))),
     el("pre", {}, `p2pctl cluster why ${node.node_id}`),
   );
 }

@@ -5,43 +5,42 @@ const $ = (id) => document.getElementById(id);
 // An element: "tag.class.class", attributes, children. Strings among the children become text.
 function el(kind, attributes = {}, ...children) {
   const [tag, ...classes] = kind.split(".");
-  const element = document.createElement(tag);
-  if (classes.length) element.className = classes.join(" ");
-  for (const [name, value] of Object.entries(attributes)) if (value !== undefined) element.setAttribute(name, value);
-  element.append(...children.filter((child) => child !== undefined));
-  return element;
+  const made = document.createElement(tag);
+  if (classes.length) made.className = classes.join(" ");
+  for (const [name, value] of Object.entries(attributes)) if (value !== undefined) made.setAttribute(name, value);
+  made.append(...children.filter((child) => child !== undefined));
+  return made;
 }
 
 function svg(tag, attributes, ...children) {
-  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children);
-  return element;
+  const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  made.append(...children);
+  return made;
 }
 
-// Shows `children` in `container`. Existing elements are updated in place, to keep the selection, focus and scroll position.
-function put(container, ...given) {
-  const focusedNode = container.contains(document.activeElement) && document.activeElement.dataset.node;
+// Shows `children` in `where`. Existing elements are updated in place, to keep the selection, focus and scroll position.
+function put(where, ...given) {
+  const held = where.contains(document.activeElement) && document.activeElement.dataset.node;
   const children = given.filter((child) => child !== undefined);
-  children.forEach((child, index) => {
-    const existing = container.childNodes[index];
+  children.forEach((child, at) => {
+    const there = where.childNodes[at];
     const fresh = typeof child === "string" ? document.createTextNode(child) : child;
-    if (!existing) container.append(fresh);
-    else if (!existing.isEqualNode(fresh)) merge(existing, fresh);
+    if (!there) where.append(fresh);
+    else if (!there.isEqualNode(fresh)) merge(there, fresh);
   });
-  while (container.childNodes.length > children.length) container.lastChild.remove();
+  while (where.childNodes.length > children.length) where.lastChild.remove();
   // The row may have moved.
-  if (focusedNode && document.activeElement?.dataset.node !== focusedNode) {
-    container.querySelector(`[data-node="${CSS.escape(focusedNode)}"]`)?.focus({ preventScroll: true });
+  if (held && document.activeElement?.dataset.node !== held) {
+    where.querySelector(`[data-node="${CSS.escape(held)}"]`)?.focus({ preventScroll: true });
   }
 }
 
-// Updates the element `existing` in place, so that it equals `fresh`.
-function merge(existing, fresh) {
-  if (existing.nodeName !== fresh.nodeName || existing.nodeType !== Node.ELEMENT_NODE) return existing.replaceWith(fresh);
-  for (const { name } of [...existing.attributes]) if (!fresh.hasAttribute(name)) existing.removeAttribute(name);
-  for (const { name, value } of fresh.attributes) if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
-  put(existing, ...fresh.childNodes);
+function merge(there, fresh) {
+  if (there.nodeName !== fresh.nodeName || there.nodeType !== Node.ELEMENT_NODE) return there.replaceWith(fresh);
+  for (const { name } of [...there.attributes]) if (!fresh.hasAttribute(name)) there.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) if (there.getAttribute(name) !== value) there.setAttribute(name, value);
+  put(there, ...fresh.childNodes);
 }
 
 const count = (value) => value.toLocaleString("en");
@@ -73,16 +72,16 @@ const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code"
 // A state is a word with a mark before it, so that it never depends on colour alone.
 const state = (word, text = word) => el(`span.state.${word}`, {}, text);
 
-// A table with columns of [title, class, row → cell, sort key if it has one]; `sort` is the current order. Rows beyond `limit`
-// are only counted.
-function table(container, columns, rows, { sort, limit = Infinity } = {}) {
+// A table with columns of [title, class, row → cell, sort key if it has one]; `sort` is the current order. Of the rows beyond
+// `limit`, it shows the number.
+function table(where, columns, rows, { sort, limit = Infinity } = {}) {
   const head = columns.map(([title, kind, , key]) => {
-    const direction = sort && key && sort.key === key ? (sort.down ? "descending" : "ascending") : undefined;
+    const by = sort && key && sort.key === key ? (sort.down ? "descending" : "ascending") : undefined;
     const name = sort && key ? el("button", { "data-sort": key }, title) : title;
-    return el(`th${kind}`, { scope: "col", "aria-sort": direction }, name);
+    return el(`th${kind}`, { scope: "col", "aria-sort": by }, name);
   });
   const body = rows.slice(0, limit).map((row) => el("tr", {}, ...columns.map(([, kind, cell]) => el(`td${kind}`, {}, ...[cell(row)].flat()))));
   const omitted = rows.length > limit ? el("caption.omitted", {}, `and ${count(rows.length - limit)} more`) : undefined;
-  put(container, el("thead", {}, el("tr", {}, ...head)), el("tbody", {}, ...body), omitted);
+  put(where, el("thead", {}, el("tr", {}, ...head)), el("tbody", {}, ...body), omitted);
 }
 

@@ -26,21 +26,20 @@ function read(text) {
 }
 
 const any = () => true;
-// The sum of the series of the metric `name` in `sample` whose labels match.
-const sum = (sample, name, matches = any) =>
-  (sample?.series.get(name) ?? []).reduce((all, [labels, value]) => (matches(labels) ? all + value : all), 0);
-const latest = (name, matches) => sum(samples.at(-1), name, matches);
+const sum = (sample, name, means = any) =>
+  (sample?.series.get(name) ?? []).reduce((all, [labels, value]) => (means(labels) ? all + value : all), 0);
+const latest = (name, means) => sum(samples.at(-1), name, means);
 
 // The increase per second between two samples; undefined while there is only one.
-function rate(name, matches, from = samples[0], to = samples.at(-1)) {
+function rate(name, means, from = samples[0], to = samples.at(-1)) {
   if (!from || from === to) return undefined;
-  return (Math.max(0, sum(to, name, matches) - sum(from, name, matches)) * 1000) / (to.at - from.at);
+  return (Math.max(0, sum(to, name, means) - sum(from, name, means)) * 1000) / (to.at - from.at);
 }
 
 // Calls of user services, including generic ones, and Echo.
 const ofUsers = ({ method }) => !/^(p2p|grpc)\./.test(method) || /\/(Call|Echo)$/.test(method);
 
-function addSample(text) {
+function learn(text) {
   const sample = { at: performance.now(), series: read(text) };
   const started = (of) => sum(of, "process_start_time_seconds");
   // A restarted node begins its counters anew.

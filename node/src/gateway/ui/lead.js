@@ -14,17 +14,13 @@ const isCritical = (finding) => finding?.severity === "critical";
 
 const tile = (tone, value, label) => el(`div.${tone}`, {}, el("b", {}, value), label);
 
-// How many of `all` are well. Each other item is counted once, for the first of the `troubles` that applies: [tone, text, test].
+// How many of `all` are well. The others count once, for the first of the `troubles` that applies: [tone, words, test].
 function shareTile(all, label, troubles) {
-  const groups = Map.groupBy(all, (item) => troubles.find(([, , applies]) => applies(item)));
-  const present = troubles.filter((trouble) => groups.has(trouble));
-  const details = present.map((trouble) => {
-    const [, text] = trouble;
-    return `${count(groups.get(trouble).length)} ${text}`;
-  });
+  const groups = Map.groupBy(all, (it) => troubles.find(([, , applies]) => applies(it)));
+  const found = troubles.filter((it) => groups.has(it));
+  const details = found.map((it) => `${count(groups.get(it).length)} ${it[1]}`);
   const share = `${count(groups.get(undefined)?.length ?? 0)} of ${count(all.length)}`;
-  const [worstTone] = present[0] ?? [];
-  return tile(worstTone ?? (all.length ? "alive" : "none"), share, [label, ...details].join(", "));
+  return tile(found[0]?.[0] ?? (all.length ? "alive" : "none"), share, [label, ...details].join(", "));
 }
 
 function servicesTile() {
@@ -33,10 +29,10 @@ function servicesTile() {
   const isCutOff = stats.findings.some((finding) => finding.check === "cut_off");
   const own = allServices().filter(({ service }) => !service.startsWith("p2p."));
   return shareTile(own, "services are healthy", [
-    ["down", "down or failing", (item) => isCritical(findingOf(item.service))],
-    ["down", "unreachable from here", (item) => isCutOff && !isServed(item) && item.hasLostHost],
-    ["suspect", "degraded", (item) => findingOf(item.service) || (isServed(item) && item.hasLostHost)],
-    ["suspect", "out of service", (item) => !isServed(item)],
+    ["down", "down or failing", (it) => isCritical(findingOf(it.service))],
+    ["down", "unreachable from here", (it) => isCutOff && !isServed(it) && it.hasLostHost],
+    ["suspect", "degraded", (it) => findingOf(it.service) || (isServed(it) && it.hasLostHost)],
+    ["suspect", "out of service", (it) => !isServed(it)],
   ]);
 }
 

@@ -1,25 +1,25 @@
 // Polling, and what is shown when it fails.
 
-// The delay between polls, in milliseconds; the longest delay, after repeated failures; and the first delay, which is short so
-// that there are rates soon.
-const DELAY = 5_000;
-const DELAY_MAX = 60_000;
-const DELAY_FIRST = 1_500;
+// Pause between requests, in milliseconds; the longest one, after repeated failures; and the first one, short so that
+// there are rates soon.
+const PAUSE = 5_000;
+const PAUSE_MAX = 60_000;
+const PAUSE_FIRST = 1_500;
 // The age at which the data no longer support a verdict, in milliseconds. It is checked every second.
 const AGE_MAX = 13_000;
 // Events that are requested, and state changes among them that are shown.
 const EVENTS = 300;
 const CHANGES = 50;
 
-// The node that serves this page, as far as it is known.
-let entryNode = location.host;
+// The answering node, as far as it is known.
+let by = location.host;
 let events = [];
 // The rows of `p2pctl services stats`; undefined if the viewer may not see them.
 let stats;
 let detail;
 let failures = 0;
 // When the last complete set of responses arrived; undefined while no data are shown.
-let updatedAt;
+let answered;
 // Why the last attempt has failed, and when the next one begins; undefined after a success.
 let failure;
 let isSigningIn = false;
@@ -30,70 +30,70 @@ async function refresh() {
   clearTimeout(timer);
   if (running || document.hidden || isSigningIn) return;
   running = true;
-  const controller = abortController;
-  let delay;
+  const looking = hidden;
+  let pause;
   try {
-    const parts = await fetchAll();
-    if (!controller.signal.aborted) {
-      [failures, failure, updatedAt] = [0, undefined, new Date()];
+    const parts = await askForAll();
+    if (!looking.signal.aborted) {
+      [failures, failure, answered] = [0, undefined, new Date()];
       show(...parts);
     }
-    delay = samples.length === 1 ? DELAY_FIRST : DELAY;
+    pause = samples.length === 1 ? PAUSE_FIRST : PAUSE;
   } catch (error) {
-    if (!controller.signal.aborted) delay = fail(error);
+    if (!looking.signal.aborted) pause = fail(error);
   }
   running = false;
-  if (controller.signal.aborted) delay = 0;
-  if (delay !== undefined && !document.hidden) timer = setTimeout(refresh, delay);
+  if (looking.signal.aborted) pause = 0;
+  if (pause !== undefined && !document.hidden) timer = setTimeout(refresh, pause);
 }
 
-// The arguments of `show`. If one part fails, no part is shown, so that everything on the page has the same age.
-async function fetchAll() {
-  // The members are fetched first, and by themselves: a viewer who may not see them sees nothing.
+// The arguments of `show`. If one part fails, none is shown, so that everything on the page has the same age.
+async function askForAll() {
+  // First, and alone: viewers who may not see the members see nothing.
   const found = await members();
-  const requests = [json("/health?callers&stats"), ifAllowed(fetchText("/metrics")), ifAllowed(json(`/cluster/events?limit=${EVENTS}`))];
-  if (detail?.node) requests.push(ifAllowed(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`)));
-  return [found, ...(await Promise.all(requests))];
+  const asked = [json("/health?callers&stats"), ifAllowed(ask("/metrics")), ifAllowed(json(`/cluster/events?limit=${EVENTS}`))];
+  if (detail?.node) asked.push(ifAllowed(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`)));
+  return [found, ...(await Promise.all(asked))];
 }
 
-// Shows what is wrong, and returns the delay before the next try; undefined if only the viewer can help.
+// Shows what is wrong, and returns the pause before the next try; undefined if only the viewer can help.
 function fail(error) {
   // Without a token, the form itself says what to do; otherwise the viewer needs to know what was wrong with it.
   if (error.denied) return signIn(token || error.status === 403 ? `The node says: ${error.message}.` : "");
-  if (!(error instanceof RequestError)) console.error(error);
-  const delay = Math.max(error.retryDelay || 0, Math.min(DELAY_MAX, DELAY * 2 ** failures++));
-  const message = error.status === 0 ? `${entryNode} does not answer: ${error.message}.` : `${entryNode} answers: ${error.message}.`;
-  failure = { message, retryAt: Date.now() + delay };
+  if (!(error instanceof Refusal)) console.error(error);
+  const pause = Math.max(error.pause || 0, Math.min(PAUSE_MAX, PAUSE * 2 ** failures++));
+  const what = error.status === 0 ? `${by} does not answer: ${error.message}.` : `${by} answers: ${error.message}.`;
+  failure = { what, retryAt: Date.now() + pause };
   drawAlarm();
-  return delay;
+  return pause;
 }
 
 // Withdraws the verdict if the last attempt has failed, or if the data are too old for any reason.
 function drawAlarm() {
-  const age = updatedAt ? Date.now() - updatedAt : 0;
+  const age = answered ? Date.now() - answered : 0;
   const isStale = failure !== undefined || age >= AGE_MAX;
   $("alarm").hidden = !isStale;
   document.body.classList.toggle("stale", isStale);
   if (!isStale) return;
-  const old = updatedAt ? ` What you see is ${span(age / 1000)} old, from ${updatedAt.toLocaleTimeString()}.` : "";
+  const old = answered ? ` What you see is ${span(age / 1000)} old, from ${answered.toLocaleTimeString()}.` : "";
   const next = failure && !running ? ` Trying again in ${span((failure.retryAt - Date.now()) / 1000)}.` : "";
-  const message = failure?.message ?? `Waiting for ${entryNode}.`;
+  const what = failure?.what ?? `Waiting for ${by}.`;
   // Screen readers announce only the cause, and not each second.
-  put($("alarm"), el("p", {}, el("b", { role: "alert" }, message), old + next), el("button", { "data-act": "retry" }, "Try now"));
+  put($("alarm"), el("p", {}, el("b", { role: "alert" }, what), old + next), el("button", { "data-act": "retry" }, "Try now"));
   // An open dialog covers the alarm, so the style sheet repeats it there.
-  $("detail").dataset.alarm = message + old;
+  $("detail").dataset.alarm = what + old;
   [$("health").textContent, $("health").className] = ["unknown", "bad"];
   document.title = `(?) ${$("cluster").textContent}`;
 }
 
-// Forgets the token and all data, and shows the form with `reason`.
-function signIn(reason) {
+// Forgets the token and all data, and shows the form with the reason `why`.
+function signIn(why) {
   isSigningIn = true;
   abandonRequests();
   token = "";
   [nodes, events, samples, curve] = [[], [], [], []];
-  stats = updatedAt = failure = undefined;
-  $("refusal").textContent = reason;
+  stats = answered = failure = undefined;
+  $("refusal").textContent = why;
   $("detail").close();
   $("alarm").hidden = $("shown").hidden = true;
   $("door").hidden = false;
@@ -104,45 +104,45 @@ function signIn(reason) {
 }
 
 function useToken(text) {
-  const error = tokenError(text);
-  if (error) return signIn(error);
+  const flaw = flawOf(text);
+  if (flaw) return signIn(flaw);
   [token, isSigningIn] = [text, false];
   abandonRequests();
   refresh();
 }
 
 function abandonRequests() {
-  abortController.abort();
-  abortController = new AbortController();
+  hidden.abort();
+  hidden = new AbortController();
 }
 
-function show(found, health, metrics, newest, memberEvents) {
+function show(found, health, metrics, newest, told) {
   const before = new Map(nodes.map((node) => [node.node_id, node.state]));
   const changed = found.filter((node) => before.size && before.get(node.node_id) !== node.state);
   if (changed.length) $("news").textContent = changed.length > 3 ? `${changed.length} members have changed` : changed.map((node) => `${node.node_id}: ${node.state}`).join(", ");
   nodes = found;
-  if (metrics.value) addSample(metrics.value);
+  if (metrics.value) learn(metrics.value);
   if (newest.value) events = newest.value.items.reverse();
-  if (memberEvents?.value && detail) detail.memberEvents = memberEvents.value.items.reverse();
+  if (told?.value && detail) detail.told = told.value.items.reverse();
   stats = health.stats;
-  entryNode = health.cluster?.node_id ?? entryNode;
+  by = health.cluster?.node_id ?? by;
   $("door").hidden = true;
   $("shown").hidden = false;
   drawAlarm();
   drawHead(health);
   draw();
   drawCallers(health.callers);
-  const drawIfAllowed = ({ refusal }, name, drawPart) => (refusal ? put($(name), el("p", {}, `Not shown: ${refusal}.`)) : drawPart());
-  drawIfAllowed(metrics, "node", drawNode);
-  drawIfAllowed(newest, "events", () => {
+  const or = ({ refusal }, name, drawn) => (refusal ? put($(name), el("p", {}, `Not shown: ${refusal}.`)) : drawn());
+  or(metrics, "node", drawNode);
+  or(newest, "events", () => {
     const changes = events.filter(({ from, to }) => from !== to);
     // A stop is announced twice: when it begins, and when it ends.
-    const isRepeated = (event, index) => changes.slice(index + 1).find((later) => later.node_id === event.node_id)?.to === "left" && event.to === "left";
-    put($("events"), ...changes.filter((event, at) => !isRepeated(event, at)).slice(0, CHANGES).map((event) => eventItem(event, true)));
+    const isRepeated = (event, at) => changes.slice(at + 1).find((it) => it.node_id === event.node_id)?.to === "left" && event.to === "left";
+    put($("events"), ...changes.filter((event, at) => !isRepeated(event, at)).slice(0, CHANGES).map((event) => happened(event, true)));
   });
 }
 
-// `status` is the status of the entry node. Only the statistics show whether the cluster's calls work.
+// `status` is that of the answering node. Only the statistics show whether the cluster's calls work.
 function verdictOf(status) {
   if (!stats) return "unknown";
   return stats.degraded ? "degraded" : status;
@@ -157,8 +157,8 @@ function drawHead({ status, cluster, reasons = [] }) {
   $("health").textContent = verdictOf(status);
   $("health").className = findings.some(isCritical) ? "bad" : verdictOf(status);
   $("limited").hidden = stats !== undefined;
-  $("seen").textContent = `as ${entryNode} sees it, at ${updatedAt.toLocaleTimeString()}`;
-  for (const element of document.querySelectorAll(".by")) element.textContent = entryNode;
+  $("seen").textContent = `as ${by} sees it, at ${answered.toLocaleTimeString()}`;
+  for (const where of document.querySelectorAll(".by")) where.textContent = by;
   drawFindings(findings);
 }
 
@@ -174,7 +174,7 @@ function draw() {
   drawListeners();
   if (detail?.service) drawService(detail.service);
   const node = detail && nodes.find((node) => node.node_id === detail.node);
-  if (node) drawDetail(node, detail.memberEvents, entryNode);
+  if (node) drawDetail(node, detail.told, by);
 }
 
 function choose() {
@@ -186,7 +186,7 @@ function choose() {
 function open(node) {
   // The member of an event may have been forgotten since.
   if (!nodes.some((known) => known.node_id === node)) return;
-  detail = { node, memberEvents: events.filter((event) => event.node_id === node) };
+  detail = { node, told: events.filter((event) => event.node_id === node) };
   draw();
   $("detail").showModal();
   refresh();

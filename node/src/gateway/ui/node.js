@@ -1,4 +1,4 @@
-// What the entry node reports about itself: calls, limits, refusals, and events of members.
+// What the answering node reports about itself: calls, limits, refusals, and events of members.
 
 // Maximum number of pairs of caller and service listed.
 const CALLERS = 50;
@@ -14,18 +14,18 @@ function curveOf(values) {
 function drawNode() {
   const figure = (value, label) => el("div", {}, el("b", {}, value), label);
   const used = (name, limit) => `${count(latest(name))} of ${short(latest(limit))}`;
-  const limit = (label, allowed, refused, matches) => ({ label, allowed, refused, matches });
+  const limit = (label, allowed, refused, means) => ({ label, allowed, refused, means });
   const ofClient = (label, name) => {
-    const matches = (labels) => labels.class === name;
-    const most = latest("p2p_rate_limit_requests", matches);
-    const allowed = most ? `${count(most)}/min, burst ${count(latest("p2p_rate_limit_burst", matches))}` : "no limit";
-    return limit(label, allowed, "p2p_rate_limited_requests_total", matches);
+    const means = (labels) => labels.class === name;
+    const most = latest("p2p_rate_limit_requests", means);
+    const allowed = most ? `${count(most)}/min, burst ${count(latest("p2p_rate_limit_burst", means))}` : "no limit";
+    return limit(label, allowed, "p2p_rate_limited_requests_total", means);
   };
-  const refused = ({ refused, matches }) => refused && el(rate(refused, matches) ? "b.bad" : "span", {}, count(latest(refused, matches)));
+  const refused = ({ refused, means }) => refused && el(rate(refused, means) ? "b.bad" : "span", {}, count(latest(refused, means)));
   const limits = (title, ...rows) => {
-    const element = el("table");
-    table(element, [[title, "", ({ label }) => label], ["Limit", ".n", ({ allowed }) => allowed], ["Refused", ".n", refused]], rows);
-    return element;
+    const made = el("table");
+    table(made, [[title, "", ({ label }) => label], ["Limit", ".n", ({ allowed }) => allowed], ["Refused", ".n", refused]], rows);
+    return made;
   };
   const byLimit = ({ reason }) => ["limit", "address_limit", "opening_limit", "accept"].includes(reason);
   const all = limits("In total",
@@ -70,6 +70,6 @@ function drawCallers(pairs) {
 
 const change = ({ from, to }) => [from !== to && from !== "unknown" ? [state(from), " → "] : [], state(to)].flat();
 
-const eventItem = (event, withName) =>
+const happened = (event, withName) =>
   el("li", {}, el("p", {}, withName ? name(event) : undefined, ...change(event), ago(event.at)), el("p.dim", {}, event.reason));
 

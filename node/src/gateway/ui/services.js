@@ -20,9 +20,9 @@ const isExpected = (node) => !node.evicted && (node.state !== "left" || node.abs
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 const isLost = (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id));
 
-// The columns of statistics. `rowOf` finds an item's row of statistics, if it has one.
-function figures(rowOf) {
-  const column = (title, kind, format) => [title, kind, (item) => (rowOf(item) ? format(rowOf(item)) : "–")];
+// Columns for whatever has a row; `of` finds it.
+function figures(of) {
+  const column = (title, kind, show) => [title, kind, (item) => (of(item) ? show(of(item)) : "–")];
   const statuses = (row) => Object.entries(row.errors).map(([status, many]) => `${status} ${count(many)}`).join(", ");
   return [
     column("Calls/s", ".n.w1", (row) => short(row.calls_per_second)),
@@ -42,7 +42,7 @@ function allServices() {
     for (const service of node.services) {
       if (!found.has(service)) found.set(service, { service, instances: [] });
       const own = node.state === "alive" && published.get(`${service} ${node.node_id}`);
-      found.get(service).instances.push(...(own || [{ name: node.node_id, state: serviceState(node, service) }]));
+      found.get(service).instances.push(...(own || [{ name: node.node_id, state: serves(node, service) }]));
       if (isLost(node)) found.get(service).hasLostHost = true;
     }
   }
@@ -56,10 +56,10 @@ function allServices() {
 
 // The services whose name, or the name of one of whose instances, has each word of the filter.
 function filteredServices() {
-  const terms = $("service-filter").value.toLowerCase().split(/\s+/).filter(Boolean);
+  const asked = $("service-filter").value.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = ({ service, instances }) => {
     const names = [service, ...instances.map((instance) => instance.name)].join(" ").toLowerCase();
-    return terms.every((term) => names.includes(term));
+    return asked.every((word) => names.includes(word));
   };
   return allServices().filter(matches);
 }
@@ -76,7 +76,7 @@ function instanceState(row) {
   if (row.problem) return problem(row, row.problem + lasted);
   const text = row.state.replace("_", " ") + lasted;
   if (!row.by) return state(row.state, text);
-  const isForgotten = row.state === "draining" && stats.findings.some((finding) => finding.check === "instance_drained" && finding.subject === row.service);
+  const isForgotten = row.state === "draining" && stats.findings.some((it) => it.check === "instance_drained" && it.subject === row.service);
   return state(isForgotten ? "suspect" : "left", text);
 }
 
@@ -206,9 +206,9 @@ function rowCell(row) {
 
 function drawService(service) {
   const part = (title, items, cell, rowOf) => {
-    const element = el("table");
-    table(element, [[title, ".id", cell], ...figures(rowOf)], items, { limit: EDGES });
-    return element;
+    const made = el("table");
+    table(made, [[title, ".id", cell], ...figures(rowOf)], items, { limit: EDGES });
+    return made;
   };
   const isTroubled = (instance) => instance.name !== NOWHERE && (instance.state !== "serving" || Boolean(instance.problem));
   const instances = instancesOf(service).sort((a, b) => isTroubled(b) - isTroubled(a));
