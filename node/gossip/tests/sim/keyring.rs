@@ -138,7 +138,7 @@ impl Keyring for SimKeyring {
         opened.get(&key(state)).filter(|known| known.state == *state).cloned()
     }
 
-    fn keep_opened(&self, opened: &Arc<Owner>) {
+    fn cache_opened(&self, opened: &Arc<Owner>) {
         self.opened.lock().expect("nobody panicked").insert(key(&opened.state), opened.clone());
     }
 }

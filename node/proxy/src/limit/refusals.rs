@@ -179,7 +179,7 @@ mod tests {
         let (since, wait) = (tokio::time::Instant::now(), refusals.wait(&fault).expect("late"));
         assert_eq!(refusals.waiting.get(), 1);
         wait.await;
-        assert!((delay..response_delay + Duration::from_millis(2)).contains(&since.elapsed()));
+        assert!((delay..delay + Duration::from_millis(2)).contains(&since.elapsed()));
         assert_eq!(refusals.waiting.get(), 0);
         clock.advance(Duration::from_secs(1));
         assert!(refusals.wait(&refuse(flooder)).is_none(), "it has slowed down");

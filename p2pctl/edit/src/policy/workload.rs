@@ -175,7 +175,7 @@ impl Draft {
     /// Warns of the nodes, the user and the interface that the `existing` workload has and `updated` lacks, with the services
     /// that they lose.
     fn warn_of_lost_rights(&mut self, existing: &Workload, updated: &Workload) {
-        let mut services: Vec<String> = self.granted(&existing.name).into_iter().map(argument).collect();
+        let mut services: Vec<String> = self.granted(&existing.name).into_iter().map(shell_argument).collect();
         if self.policy.default == DefaultAccess::Allow {
             services.push("every service without a rule".to_owned());
         }

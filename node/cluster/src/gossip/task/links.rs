@@ -417,7 +417,7 @@ impl Links {
                 Urgency::Urgent => pool.get(&node, address).await,
                 Urgency::Background | Urgency::Replacement => {
                     let replaces = urgency == Urgency::Replacement;
-                    pool.get_in_background(&node, address, BackgroundDial { seeks_relay, replaces }).await
+                    pool.get_in_background(&node, address, BackgroundDial { seeks_relay, replaces_silent: replaces }).await
                 }
             };
             let result = match connection {
