@@ -92,7 +92,7 @@ pub(super) struct Publisher {
     departure: watch::Sender<Option<Departure>>,
     /// Held while certificates change, so that the last publication matches the current certificate.
     identity_change: Mutex<()>,
-    /// Held from reading the records until gossip has them, so that older records cannot overtake newer records.
+    /// Locked from reading the records until gossip has them, so that older records are never published after newer records.
     publishing: Mutex<()>,
 }
 
@@ -349,6 +349,7 @@ pub(super) async fn follow_policy(publisher: Arc<Publisher>) {
     // Other nodes read the version in a coordinator's record, which proves that there is a policy.
     let is_coordinator = publisher.identity.current().spiffe().role == Role::Coordinator;
     let mut published = None;
+    // Whether the node has been refusing calls for lack of the policy. True at first, so that the first policy is published.
     let mut was_closed = true;
     loop {
         let EnforcementStatus { enforced, closed } = policy_status.borrow_and_update().clone();

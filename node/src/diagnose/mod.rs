@@ -1,4 +1,5 @@
 //! Every check that makes a finding. A check is a function from a snapshot to findings, and changes nothing.
+//! A finding is a problem, so `None` or an empty list means that the check has passed.
 //!
 //! | module | what it checks | who runs it |
 //! |---|---|---|

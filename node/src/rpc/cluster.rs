@@ -229,7 +229,7 @@ pub(crate) struct OwnProblem {
     pub fix: &'static str,
 }
 
-/// What this node lacks.
+/// The problems that this node knows of itself; empty if it has none.
 pub(crate) fn own_problems(local: &LocalNode, auth: &Auth, view: &View) -> Vec<OwnProblem> {
     const READ_LOG: &str = "`journalctl -u p2p-node -p warning` on its host has the details";
     let mut problems = Vec::new();

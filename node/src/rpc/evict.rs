@@ -63,7 +63,8 @@ pub(super) async fn evict(
     })
 }
 
-/// The members that are banned with `coordinator`, because it vouches for their certificates. Members that have left are omitted.
+/// The members that are banned with `coordinator`, because its CA has issued an earlier certificate from which their
+/// current certificate was renewed. Members that have left are omitted.
 pub(super) fn dependants(view: &View, coordinator: &NodeId) -> Vec<NodeId> {
     let mut dependants = Vec::new();
     for (node, member) in &view.members {

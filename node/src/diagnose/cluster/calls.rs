@@ -31,11 +31,11 @@ pub(crate) fn of_calls(rows: &[StatsRow], members: &[NodeInfo]) -> Vec<Finding> 
         // An instance that no node publishes has no state.
         let instances: Vec<_> =
             rows.iter().copied().filter(|row| is_present(row) && !row.state.is_empty()).collect();
-        findings.extend(hung_service(&instances));
+        findings.extend(of_hung_service(&instances));
         for row in rows {
             if is_failing_service(row, rows) {
                 findings.push(
-                    drained_service(row, &instances)
+                    of_drained_service(row, &instances)
                         .unwrap_or_else(|| finding(FindingKind::ServiceFailing, row)),
                 );
             } else if is_present(row)
@@ -78,7 +78,7 @@ fn is_serving(row: &StatsRow) -> bool {
 }
 
 /// The finding if all of a service's `instances` that get calls hang.
-fn hung_service(instances: &[&StatsRow]) -> Option<Finding> {
+fn of_hung_service(instances: &[&StatsRow]) -> Option<Finding> {
     // Once its backlog is full, a hung server also fails the check of its port.
     let hanging = instances.iter().find(|row| row.hangs && !is_withdrawn(&row.state))?;
     if instances.iter().any(|row| is_serving(row) && !row.hangs) {
@@ -94,7 +94,7 @@ fn hung_service(instances: &[&StatsRow]) -> Option<Finding> {
 }
 
 /// The finding about a failing `service`, if an operator has left none of its `instances` serving.
-fn drained_service(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
+fn of_drained_service(service: &StatsRow, instances: &[&StatsRow]) -> Option<Finding> {
     let withdrawn = instances.iter().filter(|row| is_withdrawn(&row.state));
     let states: Vec<_> = withdrawn.map(|row| format!("{} is {}", row.name, row.state)).collect();
     if states.is_empty() || instances.iter().any(|row| is_serving(row)) {

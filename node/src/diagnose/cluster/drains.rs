@@ -9,7 +9,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_mins(30);
 
 /// The findings about instances that have been drained for [`FORGOTTEN_AFTER`] while another instance serves. If no instance
 /// serves, the failing calls are reported instead.
-pub(super) fn forgotten(rows: &[StatsRow]) -> Vec<Finding> {
+pub(super) fn of_forgotten_drains(rows: &[StatsRow]) -> Vec<Finding> {
     let serving = rows.iter().filter(|row| row.state == ServiceState::Serving.as_str());
     let served: BTreeSet<&str> = serving.map(|row| row.service.as_str()).collect();
     let mut findings = Vec::new();
@@ -75,7 +75,7 @@ mod tests {
             (Draining, Some(30), NotServing, false),
             (Disabled, Some(30), Serving, false),
         ] {
-            let findings = forgotten(&[instance("a", state, minutes), instance("b", other, None)]);
+            let findings = of_forgotten_drains(&[instance("a", state, minutes), instance("b", other, None)]);
             assert_eq!(
                 findings.len(),
                 usize::from(is_reported),
@@ -90,7 +90,7 @@ mod tests {
             instance("a/blue", ServiceState::Draining, Some(200)),
             instance("b", ServiceState::Serving, None),
         ];
-        let [finding] = &forgotten(&rows)[..] else { panic!("one finding") };
+        let [finding] = &of_forgotten_drains(&rows)[..] else { panic!("one finding") };
         assert_eq!(finding.what, "the instance a/blue has been drained for 3 hours");
         assert!(finding.fix.starts_with("`p2pctl services enable shop-api --node a --instance blue`"));
         assert_eq!(finding.severity, "warning");

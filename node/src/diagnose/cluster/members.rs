@@ -50,7 +50,7 @@ pub(crate) fn of_member(node: &str, state: MemberState) -> Option<Finding> {
 pub fn of_members(members: &[NodeInfo], unix_seconds: i64) -> impl Iterator<Item = Finding> {
     members.iter().filter(|member| !member.evicted).filter_map(move |member| {
         let is_absent = member.absent_at.is_some_and(|at| at.seconds <= unix_seconds);
-        if is_absent { Some(absent(member)) } else { of_member(&member.node_id, member.state()) }
+        if is_absent { Some(of_absent_member(member)) } else { of_member(&member.node_id, member.state()) }
     })
 }
 
@@ -80,7 +80,8 @@ pub fn of_closed_port(node: &str, coordinator: &str, error: &str) -> Finding {
     )
 }
 
-fn absent(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
+/// The finding about a member that has stopped, and has not returned in time.
+fn of_absent_member(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
     FindingKind::NodeAbsent.finding(
         node_id,
         "it has stopped, and has not returned".to_owned(),
@@ -150,26 +151,26 @@ fn any_host_is(hosts: &[Host<'_>], provision: Provision) -> bool {
     hosts.iter().any(|host| host.provision == provision)
 }
 
-/// The findings about services that no member serves, unless that is planned. If `of_calls` already says why the instances of a
-/// service fail, only the summary repeats the reasons.
+/// The findings about services that no member serves, unless that is planned. `call_findings` are the findings from the
+/// statistics of calls, which may already say why the instances of a service fail.
 pub(super) fn without_provider(
     members: &[NodeInfo],
-    of_calls: &[Finding],
+    call_findings: &[Finding],
     unix_seconds: i64,
 ) -> Vec<Finding> {
     let services = hosts_by_service(members, unix_seconds);
-    let (served, unserved): (Vec<_>, Vec<_>) =
-        services.into_iter().partition(|(_, hosts)| any_host_is(hosts, Provision::Serving));
-    let served = served.iter().filter_map(|(name, _)| ServiceName::or_pattern(name).ok());
-    let served_patterns: Vec<_> = served.filter(|name| name.package_pattern().is_some()).collect();
-    let failing =
-        of_calls.iter().filter(|call| FindingKind::named(&call.check) == Some(FindingKind::InstanceFailing));
-    let with_failing_instance: BTreeSet<&str> = failing.map(|finding| finding.service.as_str()).collect();
+    let served_patterns = served_package_patterns(&services);
+    let with_failing_instance = services_with_failing_instance(call_findings);
 
     let mut findings = Vec::new();
-    for (service, hosts) in unserved {
+    for (service, hosts) in services {
+        let is_served = any_host_is(&hosts, Provision::Serving)
+            || served_patterns.iter().any(|pattern| pattern.includes(service));
+        if is_served {
+            continue;
+        }
         let reasons = unplanned_reasons(&hosts);
-        if reasons.is_empty() || served_patterns.iter().any(|pattern| pattern.includes(service)) {
+        if reasons.is_empty() {
             continue;
         }
         let fix = fix_for_no_provider(service, &hosts);
@@ -179,6 +180,8 @@ pub(super) fn without_provider(
             "its calls fail",
             fix,
         );
+        // The summary always has the reasons. The description omits them if they are all failed health checks, which a finding
+        // about an instance already explains.
         let reasons = format!(": {}", first_few(reasons));
         finding.summary += &reasons;
         let is_explained = with_failing_instance.contains(service)
@@ -191,8 +194,31 @@ pub(super) fn without_provider(
     findings
 }
 
-/// Why `hosts` do not serve, without the hosts for which that is planned. A host's departure is planned if an operator has
-/// withdrawn the service at another host.
+/// The package patterns among `services` that a member serves. Such a member provides every service in the package.
+fn served_package_patterns(services: &BTreeMap<&str, Vec<Host<'_>>>) -> Vec<ServiceName> {
+    let mut patterns = Vec::new();
+    for (name, hosts) in services {
+        if any_host_is(hosts, Provision::Serving)
+            && let Ok(name) = ServiceName::or_pattern(name)
+            && name.package_pattern().is_some()
+        {
+            patterns.push(name);
+        }
+    }
+    patterns
+}
+
+/// The services of which `findings` report a failing instance.
+fn services_with_failing_instance(findings: &[Finding]) -> BTreeSet<&str> {
+    findings
+        .iter()
+        .filter(|finding| FindingKind::named(&finding.check) == Some(FindingKind::InstanceFailing))
+        .map(|finding| finding.service.as_str())
+        .collect()
+}
+
+/// Why `hosts` do not serve, without the hosts for which that is planned; so the list is empty if the whole outage is
+/// planned. A host's departure is planned if an operator has withdrawn the service at another host.
 fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
     let is_withdrawn = any_host_is(hosts, Provision::Withdrawn);
     let reasons = hosts.iter().filter_map(|Host { node, provision }| match provision {

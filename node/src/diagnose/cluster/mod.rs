@@ -277,7 +277,7 @@ pub fn of_cluster(
     findings.extend(members::without_provider(members, &findings, unix_seconds));
     let mut findings = one_per_cause(findings);
     findings.extend(denials::of_services(rows, admitted, policy));
-    findings.extend(drains::forgotten(rows));
+    findings.extend(drains::of_forgotten_drains(rows));
     completed(findings, members, reported, unix_seconds)
 }
 

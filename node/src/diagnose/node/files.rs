@@ -37,24 +37,24 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
     let is_coordinator = role == Role::Coordinator;
     let ca_key = absolute(&config.ssl_ca_key_file);
     let mut findings = Vec::new();
-    findings.extend(exposed_secret(&absolute(&config.ssl_key_file)));
+    findings.extend(check_exposed_secret(&absolute(&config.ssl_key_file)));
     if is_coordinator {
-        findings.extend(exposed_secret(&ca_key));
+        findings.extend(check_exposed_secret(&ca_key));
     }
     if let Some(token) = &config.join_token_file {
-        findings.extend(exposed_secret(&absolute(token)));
+        findings.extend(check_exposed_secret(&absolute(token)));
     }
     // A node without a configuration file is part of another program.
     if let Some(file) = file {
-        findings.extend(writable_configuration(file));
+        findings.extend(check_writable_configuration(file));
         findings.extend(super::hidden_package().or_else(super::package::old_unit));
     }
     findings.extend(state_directory(&absolute(&config.state_directory)));
     if is_coordinator {
         let ca_cert = absolute(&config.ssl_ca_cert_file);
-        findings.extend(ca_backup(&ca_cert, &ca_key));
-        findings.extend(lost_ca_key(&ca_cert, &ca_key));
-        findings.extend(late_own_ca(&config.ssl_ca_key_file, UnixTime::now()));
+        findings.extend(check_ca_backup(&ca_cert, &ca_key));
+        findings.extend(check_lost_ca_key(&ca_cert, &ca_key));
+        findings.extend(check_late_own_ca(&config.ssl_ca_key_file, UnixTime::now()));
     }
     findings
 }
@@ -96,7 +96,7 @@ fn chmod(mode: &str, path: &Path) -> String {
 }
 
 /// The finding if other users have any access to the secret at `path`.
-fn exposed_secret(path: &Path) -> Option<Finding> {
+fn check_exposed_secret(path: &Path) -> Option<Finding> {
     let mode = mode_if_any_set(path, OTHERS_ANY)?;
     Some(finding(
         "file_permissions",
@@ -107,7 +107,7 @@ fn exposed_secret(path: &Path) -> Option<Finding> {
 }
 
 /// The finding if other users may change the configuration file at `path`.
-fn writable_configuration(path: &Path) -> Option<Finding> {
+fn check_writable_configuration(path: &Path) -> Option<Finding> {
     let mode = mode_if_any_set(path, OTHERS_WRITE)?;
     Some(finding(
         "file_permissions",
@@ -191,7 +191,7 @@ fn damaged_files(directory: &Path) -> Vec<String> {
 
 /// The finding if the root's key was never backed up. A coordinator's own CA, which a root has signed, needs no backup: it is
 /// replaced by joining again.
-fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
+fn check_ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     if backup::disposable_mark(key).exists() {
         return None;
     }
@@ -213,7 +213,8 @@ fn ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
 
 /// The finding if the CA's key is missing. A coordinator need not have a CA, but the files that belong beside the key prove that
 /// it had a CA.
-fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
+fn check_lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
+    // A key that cannot be looked up is not known to be missing.
     if key.try_exists().unwrap_or(true) {
         return None;
     }
@@ -236,7 +237,7 @@ fn lost_ca_key(cert: &Path, key: &Path) -> Option<Finding> {
 }
 
 /// The finding if a coordinator's own CA was not reissued in time.
-fn late_own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
+fn check_late_own_ca(key: &Path, now: UnixTime) -> Option<Finding> {
     let end = issuer_not_after(key)?;
     // A short-lived CA is always in its last month. It is late once a tenth of the time for its renewal has passed.
     let renewal_period = time_left(end, issuer_renewal_time(key)?);
@@ -286,14 +287,14 @@ mod tests {
         {
             write(&path, mode);
             assert_eq!(
-                (exposed_secret(&path).is_some(), writable_configuration(&path).is_some()),
+                (check_exposed_secret(&path).is_some(), check_writable_configuration(&path).is_some()),
                 (read, changed),
                 "{mode:o}"
             );
         }
-        let finding = exposed_secret(&path).expect("open to all");
+        let finding = check_exposed_secret(&path).expect("open to all");
         assert!(finding.what.ends_with("(mode 0666)") && finding.fix.contains("`chmod 600 /"), "{finding:?}");
-        assert!(exposed_secret(&directory.path().join("none")).is_none());
+        assert!(check_exposed_secret(&directory.path().join("none")).is_none());
     }
 
     #[test]
@@ -321,14 +322,14 @@ mod tests {
     fn a_coordinators_own_ca_is_found_in_its_last_month() {
         let directory = tempfile::tempdir().expect("a directory");
         let (key, now) = (directory.path().join("ca_key.pem"), UnixTime::now());
-        assert!(late_own_ca(&key, now).is_none(), "the holder of the root's key has none");
+        assert!(check_late_own_ca(&key, now).is_none(), "the holder of the root's key has none");
         let long = [(100, 0, false), (100, 69, false), (100, 71, true), (100, 101, true)];
         for (life, day, is_reported) in long.into_iter().chain([(9, 0, false), (9, 6, false), (9, 7, true)]) {
             let validity = Validity::days(now, life).expect("valid");
             let ca = Ca::generate(&"shop".parse().expect("a cluster id"), validity).expect("a CA");
             fs::write(issuer_cert_path(&key), ca.cert_pem()).expect("written");
             let then = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() + day * 86_400));
-            assert_eq!(late_own_ca(&key, then).is_some(), is_reported, "after {day} days");
+            assert_eq!(check_late_own_ca(&key, then).is_some(), is_reported, "after {day} days");
         }
     }
 
@@ -338,7 +339,7 @@ mod tests {
         let file = |name: &str| directory.path().join(name);
         let fix = |cert: &str, key: &str| {
             write(&file(key), 0o600);
-            ca_backup(&file(cert), &file(key)).expect("never backed up").fix
+            check_ca_backup(&file(cert), &file(key)).expect("never backed up").fix
         };
         let at = directory.path().display();
         let usual = format!("`p2pctl ca backup --ca-dir {at} --out ca.backup`");
@@ -353,7 +354,7 @@ mod tests {
     fn a_missing_ca_key_is_found_if_the_coordinator_had_one() {
         let directory = tempfile::tempdir().expect("a directory");
         let key = directory.path().join("ca_key.pem");
-        let fix = || lost_ca_key(&directory.path().join("ca_cert.pem"), &key).map(|found| found.fix);
+        let fix = || check_lost_ca_key(&directory.path().join("ca_cert.pem"), &key).map(|found| found.fix);
         assert_eq!(fix(), None);
         write(&directory.path().join("ca_backup.json"), 0o644);
         assert!(fix().expect("a root").contains("`p2pctl ca restore ca.backup --ca-dir /"));

@@ -49,6 +49,7 @@ impl OwnReport {
         let members = view.members.values().filter(|member| !member.evicted);
         let known_services =
             members.flat_map(|member| member.records.services.keys()).map(ServiceName::as_str);
+        // The services of an absent member still exist, so a listener that names one is not misspelt.
         let absent = self.local.gossip.expected_members().absent();
         let known_services =
             known_services.chain(absent.values().flat_map(|member| &member.services).map(String::as_str));
@@ -95,6 +96,7 @@ impl OwnReport {
                 own_findings.extend(findings::of_listener(here, listen, service, known_services.clone()));
             }
         }
+        // Kinds are ordered by urgency.
         own_findings.sort_by_key(|finding| FindingKind::named(&finding.check));
         own_findings
     }

@@ -16,7 +16,8 @@ use tokio::time::timeout;
 /// The maximum number of coordinators that are dialled to find addresses for the advice.
 const ADVISED_MAX: usize = 8;
 
-/// The finding if the list leads to no coordinator, although a coordinator can be dialled.
+/// The finding if a worker has nobody to dial, if it is alone and a seed stalls, or if its list leads to no coordinator although
+/// a coordinator can be dialled.
 pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     if role != Role::Worker {
         return None;
@@ -36,7 +37,7 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
     let listed = timeout(DIAL_TIMEOUT, resolve_all(&seeds)).await.unwrap_or_default();
     // A node that knows only itself has no other address to advise, but can tell whether a seed stalls.
     if view.members.len() <= 1 {
-        let findings = join_all(listed.into_iter().map(|address| stalled(address, gossip))).await;
+        let findings = join_all(listed.into_iter().map(|address| check_stalled_seed(address, gossip))).await;
         return findings.into_iter().flatten().next();
     }
     // A coordinator that is down or unreachable is another finding, and no fault of the list.
@@ -68,7 +69,7 @@ pub(super) async fn check(role: Role, gossip: &Gossip) -> Option<Finding> {
 }
 
 /// The finding if TCP connects to the seed at `address`, and TLS gets no response.
-async fn stalled(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
+async fn check_stalled_seed(address: SocketAddr, gossip: &Gossip) -> Option<Finding> {
     let config = gossip.pool().identity().current().peer_client_config();
     if !p2p_peer::stalls(address, config).await {
         return None;

@@ -89,6 +89,7 @@ impl FrameScanner {
         match kind {
             HEADERS if !ends => {
                 self.responding.insert(stream);
+                // A response that its client cancels ends without a frame, so the set would otherwise grow for ever.
                 if self.responding.len() > RESPONDING_MAX
                     && let Some(oldest) = self.responding.pop_first()
                 {
@@ -96,7 +97,8 @@ impl FrameScanner {
                 }
                 None
             }
-            // These headers end a response. If they are all of it, and hold only a status, they are h2's 431.
+            // Headers that end the stream. If no response has begun, and they have only a status, h2 has sent them itself: they
+            // are its 431 for a head that is too large.
             HEADERS => {
                 let lacks_response = self.end_stream(stream);
                 if lacks_response && length <= STATUS_ONLY_LEN {

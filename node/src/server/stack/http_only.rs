@@ -11,11 +11,17 @@ use p2p_transport::{
 use p2p_types::Principal;
 use std::sync::Arc;
 
-/// Refuses a caller without credentials, unless it has come through a listener or the local socket.
+/// Refuses a caller without credentials at the node's TLS port, even though the policy has admitted it.
+///
+/// An HTTP service may need a rule for `anonymous` at its listeners, where the requests of other sites' pages are anonymous.
+/// Without this check, that rule would also open the service to everybody who can reach the TLS port.
 pub(super) fn authorize(caller: &Caller) -> Result<(), Fault> {
     let connection = &caller.connection;
     let is_local = connection.listener().is_some() || connection.user().is_some();
-    if !is_local && connection.principal == Principal::Anonymous && caller.token().is_none() {
+    // The connection's principal is tested, not the caller's, so that a forwarded call passes: its connection has the certificate
+    // of the entry node, which has made this check itself.
+    let has_credentials = connection.principal != Principal::Anonymous || caller.token().is_some();
+    if !is_local && !has_credentials {
         let message = "without credentials, HTTP services are served only at listeners";
         return Err(Fault::new(Reason::Unauthenticated, message));
     }

@@ -44,14 +44,14 @@ impl Stack {
         let is_call = is_grpc(request);
         let registered = self.registry.table().methods.get(path).cloned().filter(|_| is_call);
         let endpoint = if is_call { None } else { Endpoint::resolve(path).ok() };
-        // Monitoring, gossip and queue tickets would begin a trace every second.
         let kind = if is_call {
             RequestKind::of_call(registered.as_deref())
         } else {
             RequestKind::of_endpoint(endpoint)
         };
+        // Monitoring, gossip and queue tickets begin no trace here, or there would be a new trace every second.
         if trace.is_root()
-            && matches!(kind.weight, CallClass::Vital | CallClass::Watch | CallClass::Forwarded)
+            && matches!(kind.call_class, CallClass::Vital | CallClass::Watch | CallClass::Forwarded)
         {
             return None;
         }

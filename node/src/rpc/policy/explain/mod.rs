@@ -55,7 +55,8 @@ impl Explainer {
         let policy = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
         let named_caller = principal::resolve_bare_name(named_caller, &policy);
         let workload = named_caller.workload().and_then(|name| policy.workloads.get(name));
-        // A node's question is not passed on, so there are no loops.
+        // A workload that does not run here is explained by one of its own nodes. A request from a node is never forwarded
+        // again, so there are no loops.
         let is_from_node = caller.connection.peer().is_some();
         if let Some(workload) = workload
             && !workload.runs_on(&self.local.id)
@@ -67,6 +68,7 @@ impl Explainer {
             return Ok(self.estimate_from_policy(&policy, workload, &path).await);
         }
 
+        // Any other caller is simulated here.
         let mut response = self.simulate_call_by(&named_caller, &path).await?;
         if let Some(name) = named_caller.workload() {
             if workload.is_none() {

@@ -49,7 +49,8 @@ impl Explainer {
             return explained;
         }
 
-        // A TCP or HTTP service is mostly called at a listener, so warn if only a default admits the caller.
+        // A TCP or HTTP service is mostly called at a listener, where no default admits a caller. So warn if this caller is
+        // admitted by a default, and by no rule.
         let needs_rule = method.is_some_and(|method| method.protocol().needs_rule());
         let at_listener = decision.without_defaults();
         if needs_rule && decision.allowed && !at_listener.allowed {
@@ -62,6 +63,7 @@ impl Explainer {
         let providers = chosen_nodes(&explained);
         let refusals = collect_refusals(&self.local, &state, &providers, &forwarded, path).await;
         if decision.is_left_to_provider {
+            // No provider admits the caller, or none is chosen, so this node's denial stands.
             if refusals.len() == providers.len() {
                 return explained;
             }

@@ -36,7 +36,7 @@ pub(in crate::server) struct Cutoff {
 
 impl Cutoff {
     /// The fault of a withdrawal or a drain, for a call that has no response yet.
-    pub(in crate::server) fn cancelled(&mut self, context: &mut Context<'_>) -> Option<Fault> {
+    pub(in crate::server) fn take_cancellation(&mut self, context: &mut Context<'_>) -> Option<Fault> {
         take_if_fired(&mut self.withdrawn, context).or_else(|| take_if_fired(&mut self.drain, context))
     }
 }
@@ -125,10 +125,11 @@ impl CutoffTimer {
 
     /// Returns the fault if the response must end now. Begins the grace period if it must end after its current message.
     fn enforce(&mut self, context: &mut Context<'_>, window: Window) -> Option<Fault> {
+        // 1. A withdrawal ends the response at once.
         if let Some(fault) = take_if_fired(&mut self.cutoff.withdrawn, context) {
             return Some(fault);
         }
-        // A drain does not shorten a grace period that has begun.
+        // 2. A drain moves the deadline to now, but does not shorten a grace period that has begun.
         if let Some(fault) = take_if_fired(&mut self.cutoff.drain, context)
             && !self.in_grace
         {
@@ -139,12 +140,14 @@ impl CutoffTimer {
         let deadline = self.cutoff.deadline?;
         let is_time_left = Instant::now() < deadline;
         let is_within_message = self.is_within_message(window);
+        // 3. In the grace period, `deadline` is the end of that period. The response ends then, or with its current message.
         if self.in_grace {
             if is_time_left && is_within_message {
                 return None;
             }
             return Some(self.take_fault());
         }
+        // 4. Otherwise the response ends at the deadline, unless it is within a message: then the grace period begins.
         if is_time_left {
             return None;
         }

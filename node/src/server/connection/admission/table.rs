@@ -47,6 +47,10 @@ struct EvictionRank {
 }
 
 /// State of one open connection.
+///
+/// A connection begins as *opening*, and becomes *established* with the start of its first request. An established connection is
+/// *busy* while it has `calls`, and otherwise *idle*. Independently, a certificate in the TLS handshake makes it a *member's*,
+/// and ends its count at its address. `is_established` and `is_member` are never cleared.
 #[derive(Debug)]
 pub(super) struct OpenConnection {
     pub(super) address: IpAddr,
@@ -265,7 +269,8 @@ impl Table {
     /// limit). Returns whether there was such a connection.
     pub(super) fn close_opening(&mut self, now: Instant, newcomer: Option<IpAddr>) -> bool {
         let victim = match self.flooding_address(newcomer) {
-            // However young its connections are, an address that opens thousands a second keeps out only itself.
+            // A flooding address loses its oldest opening connection even within `FAIR_START`. Otherwise it could fill the limit
+            // with young connections, and keep out every other client.
             Some(address) => self.opening.iter().find(|(_, entry)| {
                 entry.address == address && entry.is_counted_at_address.load(Ordering::Relaxed)
             }),
