@@ -2,7 +2,7 @@
 
 use crate::{
     Config,
-    policy::{odd_subject, undeclared_workload},
+    policy::{subject_warning, undeclared_workload_error},
 };
 use p2p_policy::{Allow, Policy};
 use std::collections::BTreeSet;
@@ -22,11 +22,11 @@ impl Config {
 /// A warning if `caller`, listed under `key`, is a workload that `policy` lacks, or a subject that looks mistyped.
 fn caller_warning(key: &str, caller: &Allow, policy: &Policy) -> Option<String> {
     if let Some(workload) = caller.workload() {
-        let reason = undeclared_workload(workload, policy)?;
+        let reason = undeclared_workload_error(workload, policy)?;
         return Some(format!("{key}: {caller}: the policy has {reason}"));
     }
     let Allow::Subject(subject) = caller else { return None };
-    let reason = odd_subject(subject.as_str(), policy)?;
+    let reason = subject_warning(subject.as_str(), policy)?;
     Some(format!("{key}: {reason}"))
 }
 

@@ -112,6 +112,7 @@ impl Validator<'_> {
     }
 
     fn only_workers_are_ephemeral(&mut self, parsed: &Parsed) {
+        // The key's own type is `Option<bool>`, and `Parsed` wraps each key in a second `Option`.
         if parsed.ephemeral == Some(Some(true)) && parsed.coordinator_mode == Some(true) {
             self.add_error(&["ephemeral"], "only a worker can be ephemeral".to_owned());
         }

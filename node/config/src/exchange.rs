@@ -100,7 +100,7 @@ impl Setting for Vec<ExchangeRule> {
 
     fn read(value: &Value) -> Result<Self, InvalidValue> {
         let rules: Self = list(value, MAX_RULES)?;
-        // An issuer has one set of keys, so one CA must vouch for those keys.
+        // An issuer has one set of keys, so all its rules must trust the same CA to fetch those keys.
         for (index, rule) in rules.iter().enumerate() {
             let differs = |other: &ExchangeRule| other.issuer == rule.issuer && other.ca_file != rule.ca_file;
             if let Some(first) = rules[..index].iter().position(differs) {

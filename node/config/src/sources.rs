@@ -212,11 +212,11 @@ impl Sources {
     pub(super) fn ignore_exposed_rules(&mut self, trusted: &[u32]) {
         for file in &mut self.drop_ins {
             if !file.items(drop_in::EXCHANGE_KEY).is_empty()
-                && let Some(exposure) = file.writers.exposure(trusted)
+                && let Some(cause_and_remedy) = file.writers.untrusted_writer_message(trusted)
             {
                 file.values.remove(drop_in::EXCHANGE_KEY);
                 self.ignored.push(format!(
-                    "the token_exchange rules in {} are ignored, because other users can change them: {exposure}",
+                    "the token_exchange rules in {} are ignored, because other users can change them: {cause_and_remedy}",
                     file.name
                 ));
             }

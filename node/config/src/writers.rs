@@ -46,7 +46,7 @@ impl Writers {
     }
 
     /// What lets somebody other than the `trusted` users write the file, and the commands that end this. `None` if nothing does.
-    pub(super) fn exposure(&self, trusted: &[u32]) -> Option<String> {
+    pub(super) fn untrusted_writer_message(&self, trusted: &[u32]) -> Option<String> {
         let mut causes = Vec::new();
         let mut commands = Vec::new();
         for Inode { path, metadata } in &self.inodes {
@@ -94,9 +94,9 @@ mod tests {
         fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
         let writers = Writers::of(&File::open(&path).unwrap(), &path).unwrap();
         let owner = geteuid().as_raw();
-        assert_eq!(writers.exposure(&[owner]), None);
-        let exposure = writers.exposure(&[owner + 1]).unwrap();
-        assert!(exposure.contains(&format!("user {owner} owns {};", path.display())), "{exposure}");
-        assert!(exposure.contains(&format!("`chown root {} && ", folder.path().display())), "{exposure}");
+        assert_eq!(writers.untrusted_writer_message(&[owner]), None);
+        let message = writers.untrusted_writer_message(&[owner + 1]).unwrap();
+        assert!(message.contains(&format!("user {owner} owns {};", path.display())), "{message}");
+        assert!(message.contains(&format!("`chown root {} && ", folder.path().display())), "{message}");
     }
 }

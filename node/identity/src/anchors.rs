@@ -133,7 +133,8 @@ impl Anchors {
                 return Ok(false);
             }
         }
-        // The `?` covers only the writes. The result of the reload that follows them is checked last.
+        // `rewrite` writes the files, then reloads the identity. A failed write returns here. After a failed reload the bundle is
+        // already stored, so the new serial is published first, and the error is returned last.
         let reload_result = self.identity.rewrite(now, |identity| {
             let roots = trusted_after_adopting(&bundle, identity, now)?;
             self.identity.files().check_replaceable()?;

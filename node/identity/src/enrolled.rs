@@ -155,12 +155,14 @@ impl PendingKey {
         response: &Enrolled,
         now: UnixTime,
     ) -> Result<(), EnrolledError> {
+        // 1. Only the roots that the join token pins are trusted.
         let pinned = |der: &&Vec<u8>| pin_of(der).is_some_and(|pin| token.pins.contains(&pin));
         let roots: Vec<CertificateDer<'static>> =
             response.roots.iter().filter(pinned).map(|der| CertificateDer::from(der.clone())).collect();
         if roots.is_empty() {
             return Err(EnrolledError::NoPinnedRoot);
         }
+        // 2. The certificate must be for this node's key and id, and must verify against those roots.
         let leaf = response.chain.first().ok_or(TrustError::NoCertificate)?;
         let certificate = PeerCertificate::parse(leaf)?;
         if !self.key.belongs_to(&certificate.public_key) {
@@ -179,6 +181,7 @@ impl PendingKey {
             Some(ca) => Some(ca.check(&response.ca_chain, node, &trust, now)?),
             None => None,
         };
+        // 3. Write the certificates, then move the keys into place.
         let chain_pem: String = response.chain.iter().map(|der| pem::to_text(der)).collect();
         let mut new_files = Vec::new();
         if !files.ca_cert.exists() {

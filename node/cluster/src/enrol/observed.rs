@@ -13,7 +13,8 @@ use p2p_types::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
 
-/// The maximum number of addresses, and of vouchers, that are taken from another node.
+/// The maximum number of addresses, and of vouchers, that are taken from another node. A voucher is a coordinator whose own CA
+/// issued the certificate or a predecessor, or that has reported it. Evicting a voucher discredits the certificate.
 const LISTED_MAX: usize = 32;
 
 /// A worker's certificate, and where it was used. Times are Unix seconds.
@@ -127,8 +128,8 @@ impl ObservedCertificates {
         if self.0.len() > MAX_TRACKED_NODES {
             let mut expiries: Vec<u64> = self.0.values().map(|observed| observed.not_after).collect();
             expiries.sort_unstable();
-            let surplus = self.0.len() - MAX_TRACKED_NODES;
-            let latest_dropped = expiries[surplus - 1];
+            let count_over_limit = self.0.len() - MAX_TRACKED_NODES;
+            let latest_dropped = expiries[count_over_limit - 1];
             self.0.retain(|_, observed| observed.not_after > latest_dropped);
         }
         self.0.retain(|_, observed| observed.not_after >= forget_before);

@@ -46,7 +46,7 @@ impl Keyring for NodeKeyring {
         let verified = match trust.verify_signed(chain, message, signature, at) {
             // Which statements of an evicted coordinator are valid is decided from all statements together, so that every node
             // agrees in whatever order they arrive. Statements by others under certificates that its CA issued stay refused.
-            Err(TrustError::Banned(_)) if names_only_its_holder(chain, trust.bans()) => {
+            Err(TrustError::Banned(_)) if has_no_other_banned_voucher(chain, trust.bans()) => {
                 without_bans(&trust)?.verify_signed(chain, message, signature, at)
             }
             verified => verified,
@@ -74,8 +74,9 @@ fn to_signer(verified: Result<PeerCertificate, TrustError>) -> Result<Signer, St
     })
 }
 
-/// Whether the holder of the leaf is the only banned node that a chain names.
-fn names_only_its_holder(chain: &[Bytes], bans: &Bans) -> bool {
+/// Whether a chain depends on no banned coordinator other than the holder of its leaf. The `vouchers` are the coordinators whose
+/// CAs issued the leaf or its predecessors. Also true if no voucher is banned: the ban then concerns the holder alone.
+fn has_no_other_banned_voucher(chain: &[Bytes], bans: &Bans) -> bool {
     PeerCertificate::parse_chain(chain).is_ok_and(|certificate| {
         let mut banned = certificate.vouchers.iter().filter(|voucher| bans.contains(voucher));
         banned.all(|voucher| *voucher == certificate.spiffe.name)

@@ -4,7 +4,12 @@
 //! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
 //! ```
 //!
-//! A node that may lack a policy closes its user services; [`PolicyWait`] and `reason_to_close` say when.
+//! A node that may lack a policy closes its user services; [`PolicyWait`] and `reason_to_close` say when. Two time limits
+//! apply, to different states:
+//!
+//! - A starting node is closed. If it waits for seeds and none responds, it stops waiting after `CONTACT_TIMEOUT`.
+//! - A node that serves without a policy is open. If it learns that a policy exists, it closes after `DELIVERY_TIMEOUT`, unless
+//!   the policy arrives first.
 
 mod apply;
 mod file;
@@ -41,8 +46,8 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node that serves without a policy goes on after it learns that a first policy exists. The policy itself follows
 /// within milliseconds.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay between checks of the signature, and between attempts to store the policy.
-const UPKEEP_DELAY: Duration = Duration::from_secs(1);
+/// The delay between rounds of [`PolicyStore::run`] while it has work that no event announces.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a node without a stored policy waits to learn whether its cluster has a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +162,7 @@ impl PolicyStore {
         let mut enforcement_status = self.enforcement_status();
         let known = enforcement_status
             .wait_for(|enforcement_status| enforcement_status.closed.as_deref() != Some(STARTING));
-        tokio::time::timeout(CONTACT_TIMEOUT + UPKEEP_DELAY, known).await.ok();
+        tokio::time::timeout(CONTACT_TIMEOUT + RECHECK_DELAY, known).await.ok();
     }
 
     /// Enforces and stores the versions that gossip delivers, until gossip ends.
@@ -191,7 +196,9 @@ impl PolicyStore {
             }
 
             let may_sign_again = versions.current.is_some() && self.is_coordinator();
-            let has_upkeep = wait == PolicyWait::ForSeeds
+            // No event announces the end of either time limit, that a failed write may now succeed, or that the policy's
+            // signature is no longer trusted.
+            let needs_timer = wait == PolicyWait::ForSeeds
                 || state.store_failed
                 || state.closes_at.is_some()
                 || may_sign_again;
@@ -200,7 +207,7 @@ impl PolicyStore {
                 changed = status.changed() => changed,
                 changed = view.changed(), if wait != PolicyWait::No => changed,
                 changed = coordinators.changed(), if state.previous.current.is_none() => changed,
-                () = sleep(UPKEEP_DELAY), if has_upkeep => Ok(()),
+                () = sleep(RECHECK_DELAY), if needs_timer => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -312,7 +319,7 @@ impl PolicyStore {
         }
     }
 
-    /// Passes `state` to the enforcer, and publishes the new standing, unless that is unchanged. `enforced` is the version in
+    /// Passes `state` to the enforcer, and publishes the new status, unless that is unchanged. `enforced` is the version in
     /// `state`.
     fn set_state(&self, enforced: Option<PolicyStamp>, state: PolicyState) {
         let closed = if let PolicyState::Awaited(reason) = &state { Some(reason.clone()) } else { None };

@@ -1,4 +1,16 @@
 //! Judges a document as the successor of the current policy.
+//!
+//! A document passes two stages. The first looks at the document alone, and fails with an error. The second, [`compare`], looks
+//! at the current policy and the members too, and gives a [`Review::refusal`].
+//!
+//! | The document is | First stage | A refusal of the second stage |
+//! |---|---|---|
+//! | a change | [`policy::review`] | applies |
+//! | a rollback: the text of a stored version | [`policy::parse`] | is dropped |
+//! | a restoration: any other text, while this node has lost its policy | [`policy::review`] | is dropped |
+//!
+//! `policy::parse` checks only that the document is valid. `policy::review` also runs the document's tests, and applies the
+//! stricter rules for new input.
 
 use super::{PolicyStore, STARTING};
 use p2p_config::policy::{self, Document, ValidationErrors, providers};
@@ -34,8 +46,7 @@ struct Announcement {
 type Announcements = BTreeMap<NodeId, Announcement>;
 
 impl PolicyStore {
-    /// Reads `text` as the successor of `current`. A rollback and the restoration of a lost policy are never refused for what
-    /// an earlier release accepted.
+    /// Reads `text` as the successor of `current`, in the two stages that the top of this file describes.
     ///
     /// # Errors
     ///
@@ -45,18 +56,22 @@ impl PolicyStore {
         text: String,
         current: Option<Arc<Revision>>,
     ) -> Result<Review, Fault> {
-        let is_earlier_version = self.is_earlier_version(&text, current.as_deref()).await;
-        let is_restored = self.lacks_policy();
+        let is_rollback = self.is_earlier_version(&text, current.as_deref()).await;
+        let is_restoration = self.lacks_policy();
         let members = self.announcements();
         let read = move || -> Result<Review, ValidationErrors> {
-            let document = if is_earlier_version { policy::parse(&text) } else { policy::review(&text) }?;
+            // The cluster has accepted a rollback's text before, perhaps under a release with laxer rules, and must be able to
+            // return to it. No stored version proves that of a restoration's text, so that text is checked as new input.
+            let document = if is_rollback { policy::parse(&text) } else { policy::review(&text) }?;
             let before =
                 current.and_then(|current| policy::parse(&current.content.document).ok()).unwrap_or_default();
             Ok(compare(document, &before.policy, &members))
         };
         let review = tokio::task::spawn_blocking(read).await.map_err(Fault::internal)?;
         let mut review = review.map_err(|errors| Fault::new(Reason::InvalidArgument, errors.to_string()))?;
-        if is_earlier_version || is_restored {
+        // The refusals are meant for what a change adds. A rollback returns to what was accepted before. A restoration has no
+        // policy to be compared with, so all its entries would look new.
+        if is_rollback || is_restoration {
             review.refusal = None;
         }
         Ok(review)
@@ -95,22 +110,32 @@ impl PolicyStore {
     }
 }
 
-/// Reviews `document` against the policy `before` it, and against the services that the `members` announce.
+/// Reviews `document` against the policy `before` it, and against the services that the `members` announce. Three
+/// independent rules can refuse the document, and the refusal lists the errors of all three.
 fn compare(document: Document, before: &Policy, members: &Announcements) -> Review {
+    let mut errors = Vec::new();
+
+    // 1. Two workloads may not newly share a Unix user on a node, since the user would get the rights of only one workload.
+    let shared_user_errors = document.new_shared_users(before);
+    errors.extend(shared_user_errors);
+
+    // 2. A newly named service needs an entry of `providers`, or any node could take its calls.
     let required = providers::required(&document.policy, before);
     let uncovered: Vec<_> = required.iter().map(|service| with_announcers(service, members)).collect();
-    let mut errors = document.new_shared_users(before);
     if !uncovered.is_empty() {
-        errors.push(lines_to_paste(&uncovered));
+        errors.push(missing_providers_error(&uncovered));
     }
-    // Patterns that cross, such as `web-*` and `*-1`, add up only on a member that matches both.
-    let surplus = |node: &NodeId| policy::surplus_listener(&document.policy.listeners, node.as_str());
-    if let Some((line, reason)) = members.keys().find_map(surplus) {
+
+    // 3. No member may get more listeners than a node's limit, `MAX_LISTENERS`. `policy::review` has counted the listeners of
+    // each pattern of nodes. But `web-1` gets the listeners of both `web-*` and `*-1`, and their sum may exceed the limit.
+    let limit_error = |node: &NodeId| policy::listener_limit_error(&document.policy.listeners, node.as_str());
+    if let Some((line, reason)) = members.keys().find_map(limit_error) {
         errors.push(format!("line {line}: {reason}"));
     }
+
     let refusal = if errors.is_empty() { None } else { Some(errors.join("\n")) };
     let mut warnings = providers::warnings(&document.policy, Some(before));
-    warnings.extend(newly_excluded(&document.policy, before, members));
+    warnings.extend(excluded_provider_warnings(&document.policy, before, members));
     Review { document, refusal, uncovered, warnings }
 }
 
@@ -129,8 +154,8 @@ fn with_announcers(service: &ServiceName, members: &Announcements) -> UncoveredS
     uncovered
 }
 
-/// The refusal of a policy that lacks the entries for `uncovered`.
-fn lines_to_paste(uncovered: &[UncoveredService]) -> String {
+/// The error for the `uncovered` services, which lack an entry of `providers`. It proposes the entries, as YAML to paste.
+fn missing_providers_error(uncovered: &[UncoveredService]) -> String {
     let mut lines = vec![
         "the policy must say which nodes may provide a service that it newly names, or any node could take its calls. Add:"
             .to_owned(),
@@ -155,7 +180,7 @@ fn lines_to_paste(uncovered: &[UncoveredService]) -> String {
 }
 
 /// A warning for each service of a member that `policy` excludes, and `before` did not.
-fn newly_excluded(policy: &Policy, before: &Policy, members: &Announcements) -> Vec<String> {
+fn excluded_provider_warnings(policy: &Policy, before: &Policy, members: &Announcements) -> Vec<String> {
     let mut warnings = Vec::new();
     for (node, member) in members {
         for service in &member.services {
@@ -198,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_of_patterns_that_cross_add_up_on_a_member() {
+    fn a_member_that_matches_two_patterns_may_not_exceed_the_listener_limit() {
         let refusal = |first_nodes: &str| {
             let entries: String =
                 (0..256).map(|at| format!("- {{listen: {}, nodes: ['web-*']}}\n", 10_000 + at)).collect();

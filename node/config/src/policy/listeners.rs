@@ -33,20 +33,21 @@ pub(super) struct ListenerEntry {
     allowed_origins: Option<Vec<Text>>,
 }
 
-/// The line of the first entry beyond the limit of listeners on `nodes`, a name or a pattern, and the error message. The policy
-/// is refused, because a node could only omit the last listeners in the list, which may be in use.
-pub fn surplus_listener(entries: &[PolicyListener], nodes: &str) -> Option<(u64, String)> {
+/// An error if `entries` open more than `MAX_LISTENERS` listeners on `nodes`, a name or a pattern: the line of the first entry
+/// beyond that limit, and the message. Such a policy is refused, because a node would have to omit the last listeners in the
+/// list, which may be in use.
+pub fn listener_limit_error(entries: &[PolicyListener], nodes: &str) -> Option<(u64, String)> {
     if entries.len() <= MAX_LISTENERS {
         return None;
     }
     let mut on_these_nodes =
         entries.iter().filter(|entry| entry.nodes.iter().any(|glob| glob.matches(nodes)));
-    let surplus = on_these_nodes.nth(MAX_LISTENERS)?;
+    let first_over_limit = on_these_nodes.nth(MAX_LISTENERS)?;
     let reason = format!(
         "with this entry, the policy opens more than {MAX_LISTENERS} listeners on {nodes}; remove one, or let gRPC and HTTP \
          services share a listener without `service`"
     );
-    Some((surplus.line, reason))
+    Some((first_over_limit.line, reason))
 }
 
 impl Reader {
@@ -75,6 +76,7 @@ impl Reader {
             return;
         }
 
+        // The checks from here on combine several values, so they need all values to be valid, and stop at the first error.
         let mut name = None;
         if entry.by_name == Some(true) {
             match HostName::of(namespace.as_ref(), service.as_ref()) {
@@ -104,7 +106,7 @@ impl Reader {
         if let Some(reason) = Listener::of_policy(&listener).validation_error() {
             return self.add_error(line, reason.to_owned());
         }
-        if let Some(reason) = conflict(&listener, &self.document.policy.listeners) {
+        if let Some(reason) = conflict_error(&listener, &self.document.policy.listeners) {
             return self.add_error(line, reason);
         }
         self.document.mentions.push((line, Mention::Port(listen.port())));
@@ -119,7 +121,9 @@ impl Reader {
         let entries = &self.document.policy.listeners;
         let patterns: BTreeSet<String> =
             entries.iter().flat_map(|entry| &entry.nodes).map(ToString::to_string).collect();
-        if let Some((line, reason)) = patterns.iter().find_map(|pattern| surplus_listener(entries, pattern)) {
+        if let Some((line, reason)) =
+            patterns.iter().find_map(|pattern| listener_limit_error(entries, pattern))
+        {
             self.add_error(line, reason);
         }
     }
@@ -134,8 +138,8 @@ impl Reader {
         normalize: impl Fn(&str) -> Option<String>,
     ) -> Vec<String> {
         let list = list.unwrap_or_default();
-        if let Some(surplus) = list.get(max) {
-            self.add_error(line_of(surplus), format!("this list may have at most {max} entries"));
+        if let Some(first_over_limit) = list.get(max) {
+            self.add_error(line_of(first_over_limit), format!("this list may have at most {max} entries"));
             return Vec::new();
         }
         list.iter().filter_map(|text| self.checked(text, normalize(&text.value).ok_or(form))).collect()
@@ -171,8 +175,8 @@ fn listen_address(listen: Option<&str>, name: Option<&HostName>) -> Result<Liste
 }
 
 /// Why `listener` cannot exist beside the `earlier` entries: its name or its address clashes with one of them.
-fn conflict(listener: &PolicyListener, earlier: &[PolicyListener]) -> Option<String> {
-    if let Some(reason) = earlier.iter().find_map(|other| name_clash(listener, other)) {
+fn conflict_error(listener: &PolicyListener, earlier: &[PolicyListener]) -> Option<String> {
+    if let Some(reason) = earlier.iter().find_map(|other| name_clash_error(listener, other)) {
         return Some(reason);
     }
     let listen = listener.listen;
@@ -180,8 +184,9 @@ fn conflict(listener: &PolicyListener, earlier: &[PolicyListener]) -> Option<Str
     Some(format!("the entry in line {} also opens {listen} on some of these nodes", other.line))
 }
 
-/// Why the name of `listener` cannot exist beside the name of `other`. A name means the same on all hosts.
-fn name_clash(listener: &PolicyListener, other: &PolicyListener) -> Option<String> {
+/// Why the name of `listener` cannot exist beside the name of `other`. A name means the same on all hosts, so
+/// different names need different addresses, and equal names need the same target and the same address.
+fn name_clash_error(listener: &PolicyListener, other: &PolicyListener) -> Option<String> {
     let name = listener.name.as_ref()?;
     let other_name = other.name.as_ref()?;
     let ip = listener.listen.ip();

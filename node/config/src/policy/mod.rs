@@ -5,9 +5,9 @@ pub mod providers;
 mod shared_users;
 mod warnings;
 
-pub use listeners::surplus_listener;
+pub use listeners::listener_limit_error;
 pub use warnings::{Inventory, ProvidedService};
-pub(crate) use warnings::{odd_subject, undeclared_workload};
+pub(crate) use warnings::{subject_warning, undeclared_workload_error};
 
 use super::{
     error::one_line,
@@ -154,12 +154,13 @@ pub fn parse(text: &str) -> Result<Document, ValidationErrors> {
     read(text, options).map(|(document, _)| document)
 }
 
-/// Reads a policy that is to be applied. The checks that depend on the previous policy are left to [`providers::required`] and
-/// [`Document::new_shared_users`].
+/// Reads a policy that is to be applied. Unlike [`parse`], this runs the policy's tests, and applies the stricter rules for new
+/// input. The checks that depend on the previous policy are left to [`providers::required`] and [`Document::new_shared_users`].
 ///
 /// # Errors
 ///
-/// As [`parse`]; otherwise all failing tests, and too many listeners on a node. Also for a document without keys, which would drop all rules by accident.
+/// As [`parse`]; otherwise all failing tests, and too many listeners on a node. Also for an unsupported YAML tag, and for a
+/// document without keys, which would drop all rules by accident.
 pub fn review(text: &str) -> Result<Document, ValidationErrors> {
     let (document, tests) = read(text, options())?;
     if !document.has_keys {
@@ -385,7 +386,7 @@ impl Reader {
         }
         let caller_entry: Allow = self.parsed(text)?;
         if let Some(name) = caller_entry.workload() {
-            if let Some(reason) = undeclared_workload(name, &self.document.policy) {
+            if let Some(reason) = undeclared_workload_error(name, &self.document.policy) {
                 self.refuse(text, reason);
                 return None;
             }

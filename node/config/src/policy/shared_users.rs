@@ -46,7 +46,8 @@ impl Document {
         }
     }
 
-    /// The pairs of workloads that share a user, and did not in the policy `before`, each as `line N: message`.
+    /// An error, as `line N: message`, for each pair of workloads that share a user, if one of the two is new, or has another
+    /// user or more nodes than in the policy `before`.
     pub fn new_shared_users(&self, before: &Policy) -> Vec<String> {
         let mut messages = Vec::new();
         for pair in &self.shared_users {

@@ -59,7 +59,7 @@ impl Document {
             Some(LineMessage { line: *line, message: self.warning_of(mention, inventory)? })
         });
         let about_routes = self.policy.routes.entries().iter().enumerate().filter_map(|(index, route)| {
-            Some(LineMessage { line: route.line, message: self.dropped_keys(index)? })
+            Some(LineMessage { line: route.line, message: self.lost_keys_warning(index)? })
         });
         // A set, because one line may mention the same name several times.
         let mut warnings: BTreeSet<_> = about_names.chain(about_routes).take(WARNINGS_MAX).collect();
@@ -71,25 +71,25 @@ impl Document {
     fn warning_of(&self, mention: &Mention, inventory: Option<&Inventory>) -> Option<String> {
         match mention {
             Mention::Methods(glob) => match glob.split_once('/') {
-                Some((service, method)) => inventory?.unknown_method(service, method),
-                None => unknown_service(glob, "/*", inventory),
+                Some((service, method)) => inventory?.method_warning(service, method),
+                None => service_warning(glob, "/*", inventory),
             },
-            Mention::Services(name) => unknown_service(name, "", inventory),
-            Mention::Subject(subject) => odd_subject(subject, &self.policy),
+            Mention::Services(name) => service_warning(name, "", inventory),
+            Mention::Subject(subject) => subject_warning(subject, &self.policy),
             Mention::Interface(interface) => {
                 interface.objection().map(|reason| format!("{interface}: {reason}"))
             }
-            Mention::Nodes(glob) => inventory?.unknown_nodes(glob),
-            Mention::User(user) => inventory?.unknown_user(user),
-            Mention::Labels(methods, labels) => inventory?.unknown_labels(methods, labels),
-            Mention::Port(port) => unusual_port(*port),
-            Mention::Target(service, protocol) => inventory?.mismatched_target(service, *protocol),
-            Mention::AllowedByDefault(service) => inventory?.needs_rule(service),
+            Mention::Nodes(glob) => inventory?.nodes_warning(glob),
+            Mention::User(user) => inventory?.user_warning(user),
+            Mention::Labels(methods, labels) => inventory?.labels_warning(methods, labels),
+            Mention::Port(port) => port_warning(*port),
+            Mention::Target(service, protocol) => inventory?.target_warning(service, *protocol),
+            Mention::AllowedByDefault(service) => inventory?.missing_rule_warning(service),
         }
     }
 
     /// A warning if the route at `index` lacks keys of a later, wider route, which its methods would otherwise follow.
-    fn dropped_keys(&self, index: usize) -> Option<String> {
+    fn lost_keys_warning(&self, index: usize) -> Option<String> {
         let own_keys = keys_of(&self.policy.routes.entries()[index]);
         for glob in self.routed[index].globs() {
             let Some(wider) = self.wider_route_after(index, glob) else { continue };
@@ -118,7 +118,7 @@ impl Document {
 }
 
 /// A warning if the subject of a token looks like a pattern, a workload of `policy` or a keyword.
-pub(crate) fn odd_subject(subject: &str, policy: &Policy) -> Option<String> {
+pub(crate) fn subject_warning(subject: &str, policy: &Policy) -> Option<String> {
     if subject.contains('*') {
         return Some(format!("{subject} matches only that very subject; list each one, or write `token`"));
     }
@@ -134,7 +134,7 @@ pub(crate) fn odd_subject(subject: &str, policy: &Policy) -> Option<String> {
 }
 
 /// The error if no workload of `policy` is called `name`.
-pub(crate) fn undeclared_workload(name: &str, policy: &Policy) -> Option<String> {
+pub(crate) fn undeclared_workload_error(name: &str, policy: &Policy) -> Option<String> {
     if policy.workloads.contains_key(name) {
         return None;
     }
@@ -159,7 +159,7 @@ fn keys_of(route: &Route) -> Vec<&'static str> {
 }
 
 /// A warning if nodes do not let the policy open `port` by default.
-fn unusual_port(port: u16) -> Option<String> {
+fn port_warning(port: u16) -> Option<String> {
     if DEFAULT_PORTS.contains(port) {
         return None;
     }
@@ -175,7 +175,7 @@ fn did_you_mean(suggestion: Option<impl std::fmt::Display>) -> String {
 
 /// A warning if `name`, which may be a pattern, has no provider, or is a service written as a package. All methods of a service
 /// are written as its name and `suffix`.
-fn unknown_service(name: &str, suffix: &str, inventory: Option<&Inventory>) -> Option<String> {
+fn service_warning(name: &str, suffix: &str, inventory: Option<&Inventory>) -> Option<String> {
     let name = ServiceName::or_pattern(name).ok()?;
     if let Some(package) = name.package_pattern()
         && is_meant_as_service(&name, package, inventory)
@@ -206,7 +206,7 @@ fn is_meant_as_service(pattern: &ServiceName, package: &str, inventory: Option<&
 }
 
 /// A warning if `method` is in lower case, or is near one of the common `verbs`. An HTTP service accepts more verbs than it lists.
-fn odd_verb(service: &str, method: &str, verbs: &BTreeSet<String>) -> Option<String> {
+fn verb_warning(service: &str, method: &str, verbs: &BTreeSet<String>) -> Option<String> {
     if method == "*" {
         return None;
     }
@@ -237,7 +237,7 @@ impl ProvidedService {
 
 impl Inventory {
     /// A warning if `service` speaks TCP or HTTP, for a test in which only the default admits a workload to it.
-    fn needs_rule(&self, service: &str) -> Option<String> {
+    fn missing_rule_warning(&self, service: &str) -> Option<String> {
         let protocol = self.services.get(service)?.raw_protocol()?.as_str();
         Some(format!(
             "this test passes, but the real call is denied: {service} speaks {protocol}, so a listener admits only the \
@@ -264,13 +264,13 @@ impl Inventory {
     }
 
     /// A warning if `service` has no provider, or is known to lack `method`.
-    fn unknown_method(&self, service: &str, method: &str) -> Option<String> {
+    fn method_warning(&self, service: &str, method: &str) -> Option<String> {
         let Some(ProvidedService { methods, schemaless, .. }) = self.services.get(service) else {
-            return unknown_service(service, "", Some(self));
+            return service_warning(service, "", Some(self));
         };
         let is_http = Protocol::Http.fixed_methods().is_some_and(|verbs| methods.iter().eq(verbs));
         if is_http {
-            return odd_verb(service, method, methods);
+            return verb_warning(service, method, methods);
         }
         if method == "*" || *schemaless || methods.is_empty() || methods.contains(method) {
             return None;
@@ -280,9 +280,9 @@ impl Inventory {
     }
 
     /// A warning if the `service` of a listener has no provider, or speaks another protocol than `listener_protocol`.
-    fn mismatched_target(&self, service: &str, listener_protocol: Protocol) -> Option<String> {
+    fn target_warning(&self, service: &str, listener_protocol: Protocol) -> Option<String> {
         let Some(offered) = self.services.get(service) else {
-            return unknown_service(service, "", Some(self));
+            return service_warning(service, "", Some(self));
         };
         match offered.raw_protocol() {
             Some(spoken) if spoken == listener_protocol => None,
@@ -293,7 +293,8 @@ impl Inventory {
         }
     }
 
-    fn unknown_nodes(&self, glob: &NameGlob) -> Option<String> {
+    /// A warning if no member matches `glob`.
+    fn nodes_warning(&self, glob: &NameGlob) -> Option<String> {
         if self.nodes.iter().any(|node| glob.matches(node.as_str())) {
             return None;
         }
@@ -301,7 +302,8 @@ impl Inventory {
         Some(format!("no member is named {glob}{}", did_you_mean(suggestion)))
     }
 
-    fn unknown_user(&self, user: &str) -> Option<String> {
+    /// A warning if the Unix user of a workload is missing on some of the workload's nodes.
+    fn user_warning(&self, user: &str) -> Option<String> {
         let nodes: Vec<_> = self.missing_users.get(user)?.iter().map(NodeId::as_str).collect();
         Some(format!("there is no Unix user {user} on {}; create it, or write its uid", nodes.join(", ")))
     }
@@ -319,7 +321,7 @@ impl Inventory {
     }
 
     /// A warning if no instance that may serve `methods` has all the `wanted` labels.
-    fn unknown_labels(&self, methods: &Scope, wanted: &Labels) -> Option<String> {
+    fn labels_warning(&self, methods: &Scope, wanted: &Labels) -> Option<String> {
         let instances = self.instances_of(methods);
         // Without any instance, the service itself is missing, which gets another warning.
         if instances.is_empty() {
@@ -406,9 +408,9 @@ mod tests {
         let services = [(ServiceName::or_pattern("api").unwrap(), api)].into();
         let inventory = Inventory { services, ..Inventory::default() };
         for method in ["*", "GET", "PROPFIND"] {
-            assert_eq!(inventory.unknown_method("api", method), None, "{method}");
+            assert_eq!(inventory.method_warning("api", method), None, "{method}");
         }
-        assert!(inventory.unknown_method("api", "get").unwrap().ends_with("did you mean GET?"));
-        assert!(inventory.unknown_method("api", "propfind").unwrap().ends_with("is no common one"));
+        assert!(inventory.method_warning("api", "get").unwrap().ends_with("did you mean GET?"));
+        assert!(inventory.method_warning("api", "propfind").unwrap().ends_with("is no common one"));
     }
 }

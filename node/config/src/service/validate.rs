@@ -61,6 +61,7 @@ impl UpstreamConfig {
         self.validate_source_address()
     }
 
+    /// Refuses a name or a key that does not suit the protocol. Each message states its rule.
     fn validate_protocol(&self, files: ServiceFiles) -> Result<(), InvalidService> {
         let has_one_name = self.name.as_ref().is_some_and(|name| name.package_pattern().is_none());
         let uses_grpc = files.has_schema || self.health == HealthCheck::Grpc;
@@ -100,6 +101,7 @@ impl UpstreamConfig {
         Ok(())
     }
 
+    /// Refuses times of health checks that are out of range, and keys of health checks that contradict each other.
     fn validate_health(&self) -> Result<(), InvalidService> {
         if !HEALTH_INTERVALS.contains(&self.health_interval) {
             return Err(Conflict("health_interval must be 100ms to 1h"));

@@ -268,10 +268,12 @@ impl Enrolment {
         let member = view.members.get(node);
         let is_own = *node == self.identity.current().spiffe().name;
         let belongs_to_coordinator = member.is_some_and(|member| member.role() == Role::Coordinator);
+        // 1. No token takes this coordinator's own id, and only a coordinator's token takes the id of another coordinator.
         if is_own || (token.role != Role::Coordinator && belongs_to_coordinator) {
             return Err(EnrolRefusal::CoordinatorsId(node.clone()));
         }
-        // With a pattern, `check_reusable` decides once the view is up to date.
+        // 2. The id may pass to a new host if the token has a name pattern or `replace`, or an admin has declared the holder
+        // gone. For `FreeIfReusable`, `check_reusable` decides once the view is up to date.
         if token.node_pattern.is_some() {
             return Ok(IdAvailability::FreeIfReusable);
         }
@@ -281,6 +283,8 @@ impl Enrolment {
         if token.role == Role::Worker && reuse::is_forgotten(self, node, &view) {
             return Ok(IdAvailability::FreeIfReusable);
         }
+        // 3. Otherwise the id is taken while another host has a valid certificate for it, or while this coordinator is cut off
+        // and cannot know that.
         if let Some(member) = member
             && holds_id(member, now)
         {

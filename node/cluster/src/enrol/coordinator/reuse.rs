@@ -1,4 +1,8 @@
 //! When a join token with a name pattern may give a worker's name to a new host.
+//!
+//! The *holder* of a name is the host that has last joined with it. A name is refused while its holder may still be running, is
+//! expected back, or has just joined and not started yet. A holder that is missing from this coordinator's view need not be gone:
+//! the view is incomplete after a start, and behind a partition.
 
 use super::{Enrolment, certificate_of, is_present};
 use crate::enrol::{refusal::EnrolRefusal, store::TokenStore};
@@ -100,24 +104,26 @@ fn check_unlisted(
     assigned_at: u64,
 ) -> Result<NameHistory, String> {
     let replication = &enrolment.replication;
+    // 1. The holder was seen to leave, so the name is free, however incomplete the view is.
     if enrolment.workers.observed_certificate(node).is_some_and(|observed| observed.has_left) {
         return Ok(NameHistory::HadHolder);
     }
-    // The name is that of a saved member, and none of the saved members is in the view.
+    // 2. The name is that of a saved member, and none of the saved members is in the view: this coordinator may be cut off.
     if replication.is_cut_off_from(node, view) {
         return Err(CUT_OFF.to_owned());
     }
-    // After a power failure, the holder may only be the last host to boot.
+    // 3. This coordinator has started recently. After a power failure, the holder may still be booting, so it keeps its name.
     if replication.was_member_within(node, RESERVED_FOR) {
         return Err("its holder was a member before this coordinator's recent start".to_owned());
     }
+    // 4. Nothing records that a host has ever had the name.
     if assigned_at == 0
         && store.newest(node).is_none()
         && enrolment.workers.observed_certificate(node).is_none()
     {
         return Ok(NameHistory::New);
     }
-    // The name has had a holder, and its absence from an incomplete view proves nothing.
+    // 5. The name has had a holder, and the holder's absence from an incomplete view proves nothing.
     if !replication.has_complete_view() {
         return Err(CUT_OFF.to_owned());
     }

@@ -417,7 +417,12 @@ impl Links {
                 Urgency::Urgent => pool.get(&node, address).await,
                 Urgency::Background | Urgency::Replacement => {
                     let replaces = urgency == Urgency::Replacement;
-                    pool.get_in_background(&node, address, BackgroundDial { seeks_relay, replaces_silent: replaces }).await
+                    pool.get_in_background(
+                        &node,
+                        address,
+                        BackgroundDial { seeks_relay, replaces_silent: replaces },
+                    )
+                    .await
                 }
             };
             let result = match connection {
@@ -472,7 +477,8 @@ impl Links {
         }
     }
 
-    /// Counts and logs a failed dial.
+    /// Counts and logs a failed dial. A peer whose release is too old gets a warning each time, and a peer that responds but
+    /// refuses to gossip gets one warning. A peer that is stopping or cannot be reached gets a debug line.
     fn report_failure(&mut self, node: &NodeId, failure: &DialFailure) {
         if matches!(failure, DialFailure::Link(LinkError::Mismatch(_) | LinkError::NoHello { .. })) {
             self.metrics.count_refusal("hello");

@@ -307,6 +307,7 @@ impl Enforcer {
         if self.batches.tidy_at.is_some_and(|at| now < at) {
             return;
         }
+        // Tidying waits for the batch that is being written.
         if self.batches.writing {
             self.batches.tidy_at = Some(now + BUSY_DELAY);
             return;
@@ -319,8 +320,11 @@ impl Enforcer {
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
         let is_clock_plausible = identity.certificate().is_valid_at(UnixTime::now());
         let chain = if identity.spiffe().role == Role::Coordinator { Some(self.chain()) } else { None };
+
+        // 1. Drop expired revocations, and fold small segments.
         let changed = is_clock_plausible && engine.prune_revocations(now, unix_ms, chain.as_deref());
-        // A failed save is retried even if nothing has changed since.
+
+        // 2. Save. A failed save is retried even if nothing has changed since.
         let failed = self.batches.take_save_failure();
         if changed || self.batches.dirty || failed {
             if is_clock_plausible {
@@ -329,6 +333,8 @@ impl Enforcer {
             self.batches.dirty = false;
             self.batches.saving = Some(self.revoking.writer.save(self.snapshot(engine)));
         }
+
+        // 3. Countersign the revocations of admins.
         if is_clock_plausible {
             self.countersign_admins(engine, unix_ms / 1000);
         }

@@ -1,5 +1,8 @@
 //! Discovery of the cluster through the configured seeds and the last addresses of members. The latter also reunite a cluster
 //! that was partitioned for so long that the halves have forgotten each other, even if no seed is left.
+//!
+//! Addresses are dialled in rounds, one round at a time: [`Seeds::dial`] starts a round in another task, and
+//! [`Seeds::round_ended`] records its end. After [`Seeds::stop_dialling`], no further round starts.
 
 use crate::{
     gossip::{
@@ -66,11 +69,15 @@ pub(super) struct Seeds {
     /// Seeds that were already warned about. Cleared when a seed responds.
     warned_seeds: HashSet<String>,
     in_progress: InProgress,
+    /// Whether a round is running.
     is_dialling: bool,
+    /// Whether any round has ended. A node that has no link by then concludes that its seeds have failed.
     has_dialled: bool,
+    /// Whether dialling has stopped for good.
     is_leaving: bool,
     /// When to look for absent coordinators next.
     redial_at: Instant,
+    /// [`GossipSetup::may_have_peers`]. If it is false, no saved address is dialled, and the seeds are never replaced.
     may_have_peers: bool,
     coordinators: watch::Receiver<Arc<View>>,
     file: Arc<GossipFile>,
@@ -148,10 +155,11 @@ impl Seeds {
         }
 
         let mut targets = Vec::new();
-        let is_planned = self.is_coordinator_restarting();
+        let is_planned_restart = self.is_coordinator_restarting();
         for seed in self.addresses.borrow().iter().cloned() {
-            // A seed is warned about only once, and not during a planned restart.
-            let warns = !is_planned && self.warned_seeds.insert(seed.to_string());
+            // A failed dial of this seed is a warning the first time, and a debug line after that. While a coordinator restarts
+            // gracefully, the failure is expected, and is no warning.
+            let warns = !is_planned_restart && self.warned_seeds.insert(seed.to_string());
             targets.push(SeedTarget::Seed { seed, warns });
         }
         // Local addresses come before the addresses that may be silent without an uplink.
@@ -266,7 +274,8 @@ fn addresses_of_live_members(engine: &Engine) -> HashSet<SocketAddr> {
         if member.role() == Role::Coordinator {
             addresses.extend(member.addresses());
         } else {
-            // A worker's further addresses are only its claim, and must not keep seeds from being dialled.
+            // Only a worker's main address is skipped. A worker could claim a seed's address as a further address, and so keep
+            // that seed from being dialled.
             addresses.extend(member.address);
         }
     }
