@@ -1,4 +1,8 @@
 //! The attempts of one call: whether there is another attempt, and at which endpoint.
+//!
+//! A *retry* follows an attempt that has ended, and a *hedge* runs beside attempts that have stalled. A *repetition* is a retry
+//! or hedge after an attempt that may have been processed. The provider's node may hedge among its own instances, too, so the
+//! entry node *lends* it some of the call's repetitions. Both nodes together thus stay within [`PROCESSED_MAX`].
 
 use super::{Candidate, CircuitStatus, Tiers};
 use rand::Rng;

@@ -165,7 +165,7 @@ impl Breaker {
     /// Whether a working endpoint would hardly ever have this many errors in a row, at the method's usual error rate.
     fn is_run_improbable(&self, stats: &MethodStats) -> bool {
         // One error is assumed, or the first error of a method that has never failed would eject.
-        let usual_rate = stats.error_rate(1.0);
+        let usual_rate = stats.error_rate_with_one_more_error();
         usual_rate.powf(self.circuit.failures_in_a_row().into()) < FALSE_EJECTION_RATE
     }
 }

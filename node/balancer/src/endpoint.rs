@@ -1,4 +1,33 @@
 //! All that a node knows of one endpoint.
+//!
+//! # The life of a call
+//!
+//! [`EndpointState::begin`] returns an [`EndpointGuard`] that tracks three things, each of which ends once:
+//!
+//! | the call | which means | until |
+//! |---|---|---|
+//! | is *busy* | it is part of the endpoint's load, and raises its cost; a stream never is | `release`, `respond` or `end` |
+//! | is *waiting* | the [`History`] of its method measures how long it has had no response | `respond` or `end` |
+//! | *awaits its outcome* | that history has not yet counted its success or failure | `end` |
+//!
+//! Every call gets `end`. A call of [`CallKind::Unknown`] may turn out to be a stream, so its load ends earlier, with the first
+//! data of its response: by `respond` for HTTP, and by `release` for other protocols.
+//!
+//! A stream may never finish, so it gets `end` with a success at its first data. If it is reset later, it gets `end` again. That
+//! *second outcome* reaches the circuit breaker, but not the history, which counts each call once.
+//!
+//! # Telling a long poll from a hang
+//!
+//! An HTTP request that has waited beyond [`MethodStats::poll_age`] is *old*. Either it is a long poll, which a healthy server
+//! leaves open on purpose, or the server hangs. Only another request can tell which:
+//!
+//! 1. While the endpoint has an old request, the picker leaves it a small share of its turns even if other endpoints are cheaper.
+//!    Such a request is a *probe*, and there is one at a time. A probe is not a *trial*: a trial tests an ejected endpoint, and
+//!    decides whether its circuit closes.
+//! 2. From the probe until its next response, the endpoint *seems hung*. It takes over no turns from other endpoints, and any
+//!    healthy endpoint may take over its turns.
+//! 3. If a later request succeeds, probe or not, the server works, and the requests that were old at its start are *overtaken*.
+//!    They are taken for long polls: they are no longer busy or waiting, and their duration is not recorded as latency.
 
 use super::{
     CallKind, Candidate, CircuitChange, CircuitState, CircuitStatus, Condition, Cost, Ejection, MethodState,
@@ -25,7 +54,7 @@ const METHODS_MAX: usize = 1024;
 /// How long a latency is displayed after the last successful call.
 const LATENCY_LIFETIME: Duration = Duration::from_secs(60);
 
-/// A call at an endpoint.
+/// A call at an endpoint. The module documentation describes its states.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EndpointGuard {
     pub(super) started_at: MonotonicTime,
@@ -37,11 +66,11 @@ pub struct EndpointGuard {
     pub(super) key: Option<u64>,
     /// Whether the call is part of the endpoint's load.
     pub is_busy: bool,
-    /// Whether it has no outcome yet.
-    is_pending: bool,
+    /// Whether [`EndpointState::end`] has not yet been called for it.
+    awaits_outcome: bool,
     /// Whether the history of its method still lists the call as waiting for a response.
     is_waiting: bool,
-    /// Whether it has turned out to be something like a long poll, whose time says nothing about the endpoint.
+    /// Whether a later request has overtaken it. This is set when the call stops waiting; until then only the history knows.
     is_overtaken: bool,
 }
 
@@ -69,8 +98,8 @@ pub(super) struct Assessment {
     /// Whether it is ejected although it can be reached.
     pub(super) is_outlier: bool,
     /// Whether it has an old HTTP request that no later request has overtaken.
-    pub(super) may_hold_poll: bool,
-    /// Whether it has such a request, and has not responded since it was probed.
+    pub(super) has_old_request: bool,
+    /// Whether it has an old request, and has not responded since it was probed.
     pub(super) seems_hung: bool,
 }
 
@@ -130,7 +159,7 @@ impl EndpointStats {
         if is_available && self.is_stopping { CircuitStatus::Open { left: Duration::ZERO } } else { status }
     }
 
-    /// Ends a call's wait and its load, each only once. A call that was overtaken has stopped counting as load already.
+    /// Ends a call's wait and its load, each only once. [`Self::overtake`] has already subtracted an overtaken call from `busy`.
     fn stop_waiting(&mut self, now: MonotonicTime, method: &MethodState, guard: &mut EndpointGuard) {
         if std::mem::take(&mut guard.is_waiting)
             && let Some(history) = self.methods.get_mut(&method.id)
@@ -141,8 +170,8 @@ impl EndpointStats {
         self.busy = self.busy.saturating_sub(was_busy.into());
     }
 
-    /// Stops counting the calls that were older than `age` at `started_at`, the start of a successful HTTP request. They have not
-    /// delayed that request, so they may be long polls.
+    /// Ends the wait and the load of the calls that were older than `age` at `started_at`, the start of a successful HTTP
+    /// request. They have not delayed that request, so they are taken for long polls.
     fn overtake(&mut self, now: MonotonicTime, started_at: MonotonicTime, age: Duration) {
         for history in self.methods.values_mut().filter(|history| history.waited(started_at) > age) {
             self.busy = self.busy.saturating_sub(history.overtake(now));
@@ -152,7 +181,7 @@ impl EndpointStats {
     /// Adds `outcome` to the history of `method`, unless it is a stream's second outcome, or a caller has given up a long poll.
     fn record_in_history(&mut self, method: &MethodState, guard: &EndpointGuard, outcome: CallOutcome) {
         let is_abandoned_poll = guard.is_overtaken && outcome == CallOutcome::Cancelled;
-        if guard.is_pending
+        if guard.awaits_outcome
             && !is_abandoned_poll
             && let Some(history) = self.methods.get_mut(&method.id)
         {
@@ -256,20 +285,21 @@ impl EndpointState {
     ) -> Assessment {
         let state = self.read();
         let history = state.methods.get(&method.id).copied().unwrap_or_default();
-        // A node with several instances avoids its failing instance itself.
-        let is_failing = now < state.backoff_until
-            || (history.is_failing(stats.error_rate(0.0)) && state.extra_instances == 0);
+        let has_just_refused = now < state.backoff_until;
+        // Errors are held against an endpoint with one instance only: a node with several avoids its failing instance itself.
+        let has_failing_calls = history.is_failing(stats.error_rate()) && state.extra_instances == 0;
+        let is_failing = has_just_refused || has_failing_calls;
         let penalty = PENALTY * f64::from(is_failing) + RELAY_COST * f64::from(relayed);
         let cost = state.load.cost(now, state.ahead().into()) + penalty;
         let status = state.status(now);
         let responds = state.condition == Condition::Responsive;
         let is_outlier =
             responds && matches!(state.breaker.ejection, Some(Ejection::Errors(_) | Ejection::Broken));
-        let may_hold_poll = stats
+        let has_old_request = stats
             .poll_age()
             .is_some_and(|age| state.methods.values().any(|history| history.waited(now) > age));
-        let seems_hung = may_hold_poll && state.probed_at.is_some();
-        Assessment { cost, status, history, is_failing, is_outlier, may_hold_poll, seems_hung }
+        let seems_hung = has_old_request && state.probed_at.is_some();
+        Assessment { cost, status, history, is_failing, is_outlier, has_old_request, seems_hung }
     }
 
     /// Records that an HTTP request probes it. Returns false instead while a recent probe has had no response.
@@ -296,6 +326,7 @@ impl EndpointState {
         let ahead = state.ahead();
         state.busy += u32::from(is_busy);
         if state.methods.len() > METHODS_MAX {
+            // Callers can invent methods, so one history is evicted. Ids are hashes, so the lowest is an arbitrary method.
             state.methods.pop_first();
         }
         state.methods.entry(method.id).or_default().begin(now);
@@ -305,13 +336,14 @@ impl EndpointState {
             ahead,
             key,
             is_busy,
-            is_pending: true,
+            awaits_outcome: true,
             is_waiting: true,
             is_overtaken: false,
         }
     }
 
-    /// Records that a call no longer loads the endpoint, though it may stay open.
+    /// Records that a call no longer loads the endpoint, though it may stay open. It is not for HTTP requests: it does not check
+    /// whether the call was overtaken, and so would subtract such a request from the load twice.
     pub fn release(&self, guard: &mut EndpointGuard) {
         if std::mem::take(&mut guard.is_busy) {
             let mut state = self.state();
@@ -319,7 +351,8 @@ impl EndpointState {
         }
     }
 
-    /// [`Self::release`] for an HTTP request whose response has begun. The request no longer waits, either.
+    /// Records that the response to an HTTP request has begun. That ends the request's load and wait, and shows that the
+    /// endpoint does not hang.
     pub fn respond(&self, now: MonotonicTime, method: &MethodState, guard: &mut EndpointGuard) {
         if guard.is_waiting {
             let mut state = self.state();
@@ -328,7 +361,8 @@ impl EndpointState {
         }
     }
 
-    /// Records the outcome of a call, and the time that it `took` unless it was a stream. A stream may have a second outcome.
+    /// Records the outcome of a call, and the time that it `took` unless it was a stream. Returns the change if that has ejected
+    /// or restored the endpoint. It is called a second time for a stream that is reset after its success.
     pub fn end(
         &self,
         now: MonotonicTime,
@@ -339,18 +373,29 @@ impl EndpointState {
     ) -> Option<CircuitChange> {
         let stats = &mut *lock(&method.stats);
         let state = &mut *self.state();
+
+        // 1. End the call's wait and load. This comes first, because it sets `guard.is_overtaken` for steps 4 and 5.
         state.stop_waiting(now, method, guard);
+
+        // 2. An open probe is settled, unless the call may have ended without any reaction from the endpoint. That includes
+        // `Planned`, which is also the outcome of an attempt that has stalled, or that its caller gave up early.
         let may_still_hang =
             matches!(outcome, CallOutcome::Cancelled | CallOutcome::Timeout | CallOutcome::Planned);
         if !may_still_hang {
             state.probed_at = None;
         }
+
+        // 3. A successful HTTP request overtakes the old requests. Their age limit is read before step 5 changes it.
         if outcome == CallOutcome::Success
             && let Some(age) = stats.poll_age()
         {
             state.overtake(now, guard.started_at, age);
         }
+
+        // 4. Update the error rates of the method at this endpoint.
         state.record_in_history(method, guard, outcome);
+
+        // 5. Learn the endpoint's speed from a success. The duration of a long poll says nothing about that.
         if outcome == CallOutcome::Success
             && !guard.is_overtaken
             && let Some(took) = took
@@ -358,11 +403,16 @@ impl EndpointState {
             state.load.observe(now, guard.ahead.into(), took, &mut stats.latency);
             state.record_latency(now, took);
         }
+
+        // 6. A refusal makes the endpoint more expensive for a while.
         if outcome == CallOutcome::Refused {
             state.backoff_until = now + BACKOFF;
         }
+
+        // 7. The circuit breaker may eject or restore the endpoint.
         let change = state.breaker.record(now, guard, outcome, stats);
-        // Only the start is kept, so that a stream's second outcome ends no load or trial again.
+
+        // 8. Clear the guard last, so that a second outcome ends no load or trial again. The breaker still needs its start.
         *guard = EndpointGuard { started_at: guard.started_at, ..EndpointGuard::default() };
         change
     }

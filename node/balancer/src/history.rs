@@ -1,4 +1,7 @@
 //! How the recent calls of one method went at one endpoint. It counts calls, not time, so it works at any call rate.
+//!
+//! It also tracks the calls that wait for a response. An HTTP request is *overtaken* if it is still waiting when a much later
+//! request succeeds. It is then taken for a long poll, and no longer counted as waiting (see `endpoint`).
 
 use super::EndpointGuard;
 use p2p_types::{MonotonicTime, outcome::CallOutcome};
@@ -24,34 +27,34 @@ pub(super) struct History {
     /// The most calls that were ahead of a successful call.
     proven_load: Option<u32>,
     /// The calls that wait for a response.
-    pending: u32,
-    /// How many of the `pending` calls had started by `oldest_since`. This bounds the age of the oldest call without a list.
+    waiting: u32,
+    /// How many of the `waiting` calls had started by `oldest_since`. This bounds the age of the oldest call without a list.
     oldest_count: u32,
     oldest_since: MonotonicTime,
-    /// HTTP requests that began by then are no longer `pending`, since a later request has overtaken them.
+    /// HTTP requests that began by then are no longer `waiting`, since a later request has overtaken them.
     overtaken_until: Option<MonotonicTime>,
 }
 
 impl History {
     /// Records that a call begins to wait.
     pub(super) fn begin(&mut self, now: MonotonicTime) {
-        if self.pending == 0 {
+        if self.waiting == 0 {
             self.oldest_since = now;
         }
-        self.pending += 1;
+        self.waiting += 1;
         self.oldest_count += u32::from(now <= self.oldest_since);
     }
 
-    /// Records that a call no longer waits. Returns whether the call was still `pending`, and not overtaken.
+    /// Records that a call no longer waits. Returns whether the call was still `waiting`, and not overtaken.
     pub(super) fn stop_waiting(&mut self, now: MonotonicTime, started_at: MonotonicTime) -> bool {
-        let was_pending = self.overtaken_until.is_none_or(|overtaken_until| started_at > overtaken_until);
-        if was_pending {
+        let was_waiting = self.overtaken_until.is_none_or(|overtaken_until| started_at > overtaken_until);
+        if was_waiting {
             self.remove(now, 1, u32::from(started_at <= self.oldest_since));
         }
-        was_pending
+        was_waiting
     }
 
-    /// Stops counting its oldest calls, and returns their number.
+    /// Marks its oldest calls as overtaken, so that they are no longer `waiting`, and returns their number.
     pub(super) fn overtake(&mut self, now: MonotonicTime) -> u32 {
         let count = self.oldest_count;
         self.overtaken_until = Some(self.oldest_since);
@@ -62,10 +65,10 @@ impl History {
     /// Stops counting `count` calls, of which `of_oldest` are among the oldest. Once all the oldest calls are gone, the remaining
     /// calls become the oldest, and their age is measured from `now`.
     fn remove(&mut self, now: MonotonicTime, count: u32, of_oldest: u32) {
-        self.pending = self.pending.saturating_sub(count);
-        self.oldest_count = self.oldest_count.saturating_sub(of_oldest).min(self.pending);
+        self.waiting = self.waiting.saturating_sub(count);
+        self.oldest_count = self.oldest_count.saturating_sub(of_oldest).min(self.waiting);
         if self.oldest_count == 0 {
-            self.oldest_count = self.pending;
+            self.oldest_count = self.waiting;
             self.oldest_since = self.oldest_since.max(now);
         }
     }
@@ -112,7 +115,7 @@ impl History {
 
     /// How long its oldest call has been waiting, at least.
     pub(super) fn waited(&self, now: MonotonicTime) -> Duration {
-        if self.pending == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
+        if self.waiting == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
     }
 
     /// Whether this endpoint may take the turn of `pick`: its calls end no worse, and no call has been waiting for `overdue`.
@@ -122,7 +125,7 @@ impl History {
             let variance = (own * (1.0 - own)).min(theirs * (1.0 - theirs));
             own <= theirs + TOLERANCE + (variance / WINDOW).sqrt()
         };
-        (self.pending == 0 || self.waited(now) < overdue)
+        (self.waiting == 0 || self.waited(now) < overdue)
             && is_no_worse(self.error_rate, pick.error_rate)
             && is_no_worse(self.client_error_rate, pick.client_error_rate)
     }

@@ -43,6 +43,11 @@ impl Baseline {
         self.samples > 0.0
     }
 
+    /// The mean latency; `None` until a call was measured.
+    pub(super) fn mean(&self) -> Option<Duration> {
+        self.above_mean(0.0)
+    }
+
     /// The latency at this many standard `deviations` above the mean.
     pub(super) fn above_mean(&self, deviations: f64) -> Option<Duration> {
         self.is_known()
@@ -152,6 +157,7 @@ impl LoadModel {
             ahead > 0.0 && load > 0.5 && excess <= (ahead + 1.0).ln() + TOLERANCE + variance.sqrt();
         let excess = excess - queueing.ln();
         let Slowness { estimate, beyond_noise } = self.slowness(now);
+        // A call that may have queued corrects the concurrency: up if it was faster than predicted, and down if it was slower.
         if may_have_queued {
             let error = (QUEUEING_TARGET + beyond_noise - excess).clamp(-2.0, 2.0);
             // Calls near the concurrency say the most about it, and noise matters less the longer the queue is.

@@ -71,10 +71,14 @@ impl MethodStats {
         self.errors += f64::from(is_server_error) - self.errors / WINDOW;
     }
 
-    /// How often a working endpoint responds with a server error, as to bad requests. `assumed_errors` are added to the observed
-    /// errors.
-    pub(super) fn error_rate(&self, assumed_errors: f64) -> f64 {
-        (self.errors + assumed_errors) / (self.calls + 1.0)
+    /// How often a working endpoint responds with a server error, as to bad requests.
+    pub(super) fn error_rate(&self) -> f64 {
+        self.errors / (self.calls + 1.0)
+    }
+
+    /// [`Self::error_rate`] as if the next call failed, so that it is never zero.
+    pub(super) fn error_rate_with_one_more_error(&self) -> f64 {
+        (self.errors + 1.0) / (self.calls + 1.0)
     }
 
     /// Whether its calls load their endpoints, although it has no schema.
@@ -133,14 +137,14 @@ impl MethodState {
 
     /// Whether calls of this method usually take longer than `waited`.
     pub fn is_early(&self, waited: Duration) -> bool {
-        lock(&self.stats).latency.above_mean(0.0).is_some_and(|mean| waited < mean)
+        lock(&self.stats).latency.mean().is_some_and(|mean| waited < mean)
     }
 
     /// Whether a call has waited far longer than recent calls. Until then, a process that does not respond to probes may just be
     /// busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
         let latency = lock(&self.stats).latency;
-        let Some(mean) = latency.above_mean(0.0) else { return waited > OVERDUE_UNMEASURED };
+        let Some(mean) = latency.mean() else { return waited > OVERDUE_UNMEASURED };
         let longest_recent = latency.peak.min(4 * mean);
         waited > longest_recent * 3
     }

@@ -91,8 +91,8 @@ impl<'a> Picker<'a> {
         // The remaining rules compare the pick with the cheapest candidate.
         let to_beat = selection.cost_to_beat(&pick);
         let cheapest = selection.cheapest_eligible(&pick, to_beat, rng);
-        // A pick that may only seem to be at fault gets probes, too. Rule 4 can still take such a call, which merely delays the
-        // next probe.
+        // A pick with client errors or an old HTTP request may be healthy, so it gets probes, too. Rule 4 can still send such a
+        // call elsewhere, which merely delays the next probe.
         let is_probe = is_in_doubt(&pick.state) && selection.claim_probe(pick.index);
 
         // 4. If even the cheapest endpoint is overloaded, an ejected endpoint that the round robin has skipped gets the call.
@@ -210,7 +210,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
         let waited = if is_timed { pick.state.history.waited(self.now) } else { Duration::ZERO };
         let overdue_after = self.stats.overdue(self.call.kind);
         if waited > overdue_after {
-            // Candidates may then have overdue calls, too, as long as those have waited less than the pick's.
+            // Candidates may then have overdue calls, too, if these calls have waited less than the pick's oldest call.
             CostToBeat { cost: pick.state.cost + PENALTY, wait_max: waited }
         } else {
             CostToBeat { cost: pick.state.cost, wait_max: overdue_after }
@@ -266,8 +266,7 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
     /// ejected endpoint.
     fn is_overloaded(&self, lowest_cost: Cost) -> bool {
         let Some(timeout) = self.call.timeout else { return false };
-        // The mean itself: zero standard deviations above it.
-        let Some(usual_time) = self.stats.latency.above_mean(0.0) else { return false };
+        let Some(usual_time) = self.stats.latency.mean() else { return false };
         let time_allowed: Cost = timeout.div_duration_f64(usual_time);
         lowest_cost > OVERLOAD_COST && TIMEOUT_HEADROOM * lowest_cost > time_allowed
     }
@@ -289,5 +288,5 @@ impl<'a, G: Fn(usize) -> Subchannel<'a>> Selection<'_, 'a, G> {
 /// Whether only another call can show if an endpoint is at fault: its client errors may be those of its callers, and its old HTTP
 /// request may be a long poll.
 fn is_in_doubt(endpoint: &Assessment) -> bool {
-    endpoint.history.has_client_errors() || endpoint.may_hold_poll
+    endpoint.history.has_client_errors() || endpoint.has_old_request
 }

@@ -223,7 +223,7 @@ impl Homes {
     ) -> Option<NodeId> {
         self.reset_backoff_after_stop(now, view);
         let is_near = |relay: &NodeId| locality(view, own, own, relay) == Locality::OwnZone;
-        // `is_near(own)` is false only if this node has no zone.
+        // A node without a zone can have no near relay, and must not seek one. `is_near(own)` tests that it has a zone.
         let lacks_near = is_near(own) && !self.chosen.iter().any(is_near);
         let wanted = if lacks_near { HOMES + 1 } else { HOMES };
         if self.chosen.len() >= wanted || now < self.next_at {

@@ -96,7 +96,7 @@ impl FromStr for Allow {
 
 fn spiffe_glob(text: &str) -> Result<SpiffeGlob, InvalidAllow> {
     if let Some(without_name) = text.strip_suffix("/*") {
-        // Any valid name will do, as only the rest is used.
+        // `x` stands in for the name, so that the text parses as an id. Only its cluster and role are used.
         let id: SpiffeId = format!("{without_name}/x").parse().map_err(|_| InvalidAllow::Spiffe)?;
         return Ok(SpiffeGlob { cluster: id.cluster, role: id.role, name: None });
     }

@@ -1,4 +1,8 @@
 //! The decision about a call of a user service. Real calls, `rpc explain` and the tests of a policy all call [`Gate::decide`].
+//!
+//! A call must pass two sets of rules: the cluster's policy, which gives a [`Verdict`], and the node's own `access`. A rule
+//! *lists* a caller if its `allow` includes that caller. A policy that *audits* marks the calls that it would deny, but lets
+//! them pass. A workload is *placed* at the nodes, and under the users or bridges, that the policy names for it.
 
 use super::{Allow, DefaultAccess, Policy, Rule, Rules};
 use p2p_types::{ClusterId, NodeId, Principal, Role, SpiffeId, TokenHolder};
@@ -56,7 +60,8 @@ impl<'a> Requester<'a> {
         }
         match self.workload {
             Some(name) if *callers == Allow::Authenticated || callers.workload() == Some(name) => true,
-            // A workload replaces the principal, so beyond that only `anonymous` and its local user include it.
+            // A workload replaces the principal. So any other entry must admit it without credentials: as `anonymous`, or by its
+            // local user.
             Some(_) => {
                 let in_scope = false;
                 callers.admits(&Principal::Anonymous, in_scope, self.uid)
@@ -65,8 +70,9 @@ impl<'a> Requester<'a> {
         }
     }
 
-    /// [`Self::is`] by the rules of a policy, which ignores a subject that nobody vouches for.
-    fn is_strictly(&self, callers: &Allow) -> bool {
+    /// [`Self::is_among`] by the rules of a policy. These match a token's subject only if an admin chose or allowed it
+    /// (`subject_vouched`), since the issuer of a token could otherwise pick any subject that a rule lists.
+    fn is_among_by_policy(&self, callers: &Allow) -> bool {
         let is_subject = matches!(callers, Allow::Subject(_)) && callers.workload().is_none();
         (self.subject_vouched || !is_subject) && self.is_among(callers)
     }
@@ -193,7 +199,9 @@ impl Rule {
     }
 
     fn lists(&self, requester: &Requester<'_>) -> bool {
-        self.allow.iter().any(|callers| requester.is_strictly(callers) && !callers.is_others_by_default())
+        self.allow
+            .iter()
+            .any(|callers| requester.is_among_by_policy(callers) && !callers.is_others_by_default())
     }
 
     /// What this rule says about `requester`. A caller that it does not list is denied, unless the rule leaves others to the

@@ -102,7 +102,7 @@ use std::{
 
 /// How long changes are gathered before they are pushed.
 pub(crate) const PUSH_DELAY: Duration = Duration::from_millis(20);
-/// The interval between checks for members and debts that must be forgotten.
+/// The interval between two runs of `Engine::purge`, which forgets gone members and stale state about peers.
 const PURGE_DELAY: Duration = Duration::from_secs(60);
 /// Longer than any process lives after it has left its cluster.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -200,8 +200,8 @@ pub(super) enum Cause {
     Packet(NodeId),
     /// A finding of this node itself.
     Own(Reason),
-    /// Routine maintenance by a timer, or a change of this node's own identity.
-    Upkeep,
+    /// A timer, an announcement, an eviction, or a change of this node's own life. It is no evidence, and yields no finding.
+    Maintenance,
 }
 
 /// Findings about members, until the caller takes them.
@@ -222,7 +222,7 @@ impl FindingQueue {
         let reason = match cause {
             Cause::Packet(reporter) => reason_of_packet(reporter, before, after),
             Cause::Own(reason) => reason.clone(),
-            Cause::Upkeep => return,
+            Cause::Maintenance => return,
         };
         let from = before.map(|before| before.state().into());
         self.push(now, after.id().node.clone(), from, after.state().into(), reason);

@@ -28,6 +28,9 @@
 //!   would then kill each other as fast as the network allows. `Membership::usurper` returns such a life, and the caller decides.
 //! - This node renews itself at most once per `RENEWAL_DELAY`, whoever declares it down, and however.
 //!
+//! A *life* is one identity of a node ([`Life`]). A life that was declared down stays down, so the node *renews* itself: it goes
+//! on as a later life. A *verdict* is the statement that a life is down, and *hearsay* is a suspicion known only from gossip.
+//!
 //! Papers: SWIM (Das, Gupta, Motivala 2002) for probes, suspicion and piggybacked dissemination; Lifeguard (Dadgar et
 //! al. 2018) for how confirmations shorten a suspicion. As in Lifeguard, a node that does not keep up gives its probes more
 //! time, but it goes by its late timers (`lag`): failed probes would also slow it down when many members have really failed.
@@ -417,6 +420,7 @@ impl Membership {
         arrival.check_source(&header.src, &self.swim.mirror)?;
         self.record_contact(now, peer);
         self.renewals.look_for_usurper(self.swim.own(), unix_ms, &members);
+        // A part that is not full is the last of its list.
         self.has_whole_list |= members.len() < lists::LIST_PART;
         let verdicts = lists::missed_verdicts(&members, &self.swim.mirror);
         let new = arrival.filter_list(&members, &mut self.swim, &mut self.unverified);
@@ -495,7 +499,7 @@ impl Membership {
         if let Some(member) = self.swim.mirror.active(node) {
             let down = Member::new(member.id().clone(), member.incarnation(), State::Down);
             let is_gossiped = true;
-            self.apply_update(now, down, &Cause::Upkeep, is_gossiped);
+            self.apply_update(now, down, &Cause::Maintenance, is_gossiped);
         }
     }
 
@@ -529,7 +533,7 @@ impl Membership {
     pub fn announce(&mut self, now: MonotonicTime, life: LifeId) {
         if !self.participation.is_inactive(now) {
             self.swim.announce(life);
-            self.sync_all_members(now, &Cause::Upkeep);
+            self.sync_all_members(now, &Cause::Maintenance);
         }
     }
 
@@ -538,7 +542,7 @@ impl Membership {
         if !self.has_left() {
             self.prober.discard_probe();
             self.swim.change_identity(own);
-            self.sync_all_members(now, &Cause::Upkeep);
+            self.sync_all_members(now, &Cause::Maintenance);
             self.resume_foca(now);
         }
     }
@@ -547,7 +551,7 @@ impl Membership {
     pub(crate) fn leave(&mut self, now: MonotonicTime) {
         if !self.has_left() {
             self.swim.leave();
-            self.sync_all_members(now, &Cause::Upkeep);
+            self.sync_all_members(now, &Cause::Maintenance);
             self.participation.leave();
             self.swim.timers.clear();
             self.suspicions.clear();
@@ -593,7 +597,7 @@ impl Membership {
         now.since(since) >= self.probe_period()
     }
 
-    /// Why `node` is worth a dial, if it is.
+    /// Why `node` is worth a dial, if it is. The first reason that applies is returned, which need not be the most urgent.
     fn dial_reason(&self, now: MonotonicTime, node: &NodeId) -> Option<DialReason> {
         if self.has_left() {
             return None;

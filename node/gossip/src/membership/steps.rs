@@ -233,7 +233,7 @@ impl Membership {
     pub(super) fn resume_foca(&mut self, now: MonotonicTime) {
         let is_gossiped = true;
         self.swim.apply(Vec::new(), is_gossiped);
-        self.sync_all_members(now, &Cause::Upkeep);
+        self.sync_all_members(now, &Cause::Maintenance);
     }
 
     /// [`Self::dispatch_output`] after an input that may have changed any member.

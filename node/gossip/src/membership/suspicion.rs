@@ -2,6 +2,13 @@
 //!
 //! A suspect has the least time if it is *accused*: it has refused a connection. It has more if it has failed a probe of this
 //! node, and the most if the suspicion is *hearsay*, known only from gossip. A *verdict* is the statement that a suspect is down.
+//!
+//! A suspicion ends in a verdict at `Suspicion::deadline`, which is computed in three steps:
+//!
+//! 1. The earlier of two limits applies: that of this node's own evidence, and the time at which another node's verdict is
+//!    accepted. Until then that verdict is *deferred*, and a silent suspect is *queried*: it is sent the verdict, to refute it.
+//! 2. The time in which this node could not listen is added, because it did not run or was busy.
+//! 3. The deadline is never before the response to a final ping is due, or before the last accusation.
 
 use super::{
     LifeId,
@@ -103,6 +110,11 @@ impl Suspicion {
         if self.is_accused() { self.slept } else { self.slept + self.gained }
     }
 
+    /// The time to refute that a suspect has without any accuser.
+    fn unaccused_timeout(&self) -> Duration {
+        self.refutation_timeout.of(0)
+    }
+
     /// Whether the suspect has refused a connection. Otherwise it is merely silent.
     fn is_accused(&self) -> bool {
         !self.accusers.is_empty()
@@ -114,8 +126,7 @@ impl Suspicion {
         if self.is_accused() {
             return false;
         }
-        let is_overdue =
-            now >= self.since + self.refutation_timeout.of(0) + self.extra_time() + MIN_RESPONSE_TIME;
+        let is_overdue = now >= self.since + self.unaccused_timeout() + self.extra_time() + MIN_RESPONSE_TIME;
         self.probe_failed_at.is_some() || is_overdue
     }
 
@@ -148,7 +159,7 @@ impl Suspicion {
         if self.is_accused() {
             self.refutation_timeout.least()
         } else {
-            self.refutation_timeout.of(0) - MIN_RESPONSE_TIME
+            self.unaccused_timeout() - MIN_RESPONSE_TIME
         }
     }
 

@@ -135,7 +135,7 @@ impl Bans {
     /// What `own` must state at `unix_s` so that the evictions and reassignments of `coordinator` outlast its eviction,
     /// which may have happened already.
     pub fn inherited(&self, own: &NodeId, coordinator: &NodeId, unix_s: u64) -> Vec<NodeEviction> {
-        // The bans as they are while `coordinator` is trusted.
+        // Compute the bans that hold if `coordinator` and `own` are trusted, by leaving out all statements about these two.
         let mut with_coordinator = self.clone();
         with_coordinator.statements.retain(|node, _| node != own && node != coordinator);
         with_coordinator.outcome = with_coordinator.compute_outcome();

@@ -179,8 +179,8 @@ impl Segments {
         if theirs.signer != *own {
             return false;
         }
-        // Later numbers are a contradiction only until everything was signed again in a new log; otherwise two processes with one
-        // name would go on with that for ever.
+        // A contradiction makes this coordinator sign everything again in a new log. Once it has done so, later numbers are no
+        // contradiction any more: two processes with one name would otherwise open new logs in turn for ever.
         let checks_later_numbers = !self.reopened;
         let Some((number, present)) = self.present_log(own) else { return checks_later_numbers };
         if checks_later_numbers && (theirs.log, theirs.last) > (number, present.highest()) {

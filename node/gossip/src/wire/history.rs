@@ -48,8 +48,8 @@ impl History {
     /// Appends `message`, and keeps only the last [`Self::BYTES`], in a buffer that never grows beyond them.
     fn append(&mut self, message: &[u8]) {
         let end = &message[message.len().saturating_sub(Self::BYTES)..];
-        let surplus = (self.dictionary.len() + end.len()).saturating_sub(Self::BYTES);
-        self.dictionary.drain(..surplus);
+        let excess = (self.dictionary.len() + end.len()).saturating_sub(Self::BYTES);
+        self.dictionary.drain(..excess);
         self.dictionary.reserve_exact(Self::BYTES - self.dictionary.len());
         self.dictionary.extend_from_slice(end);
     }

@@ -119,14 +119,14 @@ impl Expectations {
             let has_expired = !member.is_permanent && gone_for > PURGE_AFTER;
             !has_expired && !is_dismissed(node, member.epoch)
         });
-        self.drop_surplus();
+        self.enforce_members_max();
         self.is_unsaved |= self.members.len() != count_before;
     }
 
-    /// A list of more than [`MEMBERS_MAX`] drops the members that have been gone longest.
-    fn drop_surplus(&mut self) {
-        let surplus = self.members.len().saturating_sub(MEMBERS_MAX);
-        if surplus == 0 {
+    /// Shortens the list to [`MEMBERS_MAX`]. The members that have been gone longest are dropped first, and live members last.
+    fn enforce_members_max(&mut self) {
+        let excess = self.members.len().saturating_sub(MEMBERS_MAX);
+        if excess == 0 {
             return;
         }
         let mut by_down_since: Vec<_> = self
@@ -135,7 +135,7 @@ impl Expectations {
             .map(|(node, member)| (member.down_since.unwrap_or(u64::MAX), node.clone()))
             .collect();
         by_down_since.sort_unstable();
-        for (_, node) in by_down_since.iter().take(surplus) {
+        for (_, node) in by_down_since.iter().take(excess) {
             self.members.remove(node);
         }
     }

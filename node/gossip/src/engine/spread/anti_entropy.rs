@@ -119,7 +119,7 @@ impl AntiEntropy {
         for owner in &comparison.purged_there {
             gone.record_forgotten_by(peer, owner);
         }
-        // A digest without ranges only concerns members.
+        // A digest without ranges compares only the lists of members, so it says nothing about whether the records agree.
         if !digest.ranges.is_empty() {
             self.agreement.record_comparison(now, agrees(cx, &comparison));
         }

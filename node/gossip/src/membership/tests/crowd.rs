@@ -251,6 +251,6 @@ impl Membership {
     /// Adds `others` as alive, as if they had always been known.
     fn meet(&mut self, now: MonotonicTime, others: impl Iterator<Item = LifeId>) {
         self.swim.apply(others.map(Member::alive).collect(), false);
-        self.sync_all_members(now, &Cause::Upkeep);
+        self.sync_all_members(now, &Cause::Maintenance);
     }
 }
