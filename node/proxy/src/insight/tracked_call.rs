@@ -1,4 +1,12 @@
-//! What is learned about one call on its way.
+//! What is learned about one call on its way. The server and the router fill in a [`TrackedCall`], and dropping its
+//! [`StatsGuard`] counts the call. Until then, the call is in one of these states of [`CallFacts`]:
+//!
+//! | state | `node` | `queued` | `has_response` |
+//! |---|---|---|---|
+//! | not yet routed | `None` | `None` | false |
+//! | in the queue, to which it may return after an attempt | `None` | set | false |
+//! | at an instance | set | either | false |
+//! | responding | set | either | true |
 
 use super::Insight;
 use crate::{
@@ -428,11 +436,14 @@ impl StatsGuard {
         }
         facts.code = Some(code);
         if facts.tcp && hang_up::has_failed(headers) {
+            // 1. The server's hang-up is a failure.
             facts.code = Some(Code::Unavailable);
             facts.outcome = Some(CallOutcome::Reset);
         } else if facts.tcp && tcp::ParkId::of_trailers(headers).is_some() {
+            // 2. The connection is parked, and goes on in another call.
             facts.reason = Some(DETACHED);
         } else if code != Code::Ok {
+            // 3. Any other error. If a node has caused it, the status has a reason.
             facts.outcome = call_outcome(headers);
             let reason = reason_in(headers);
             facts.reason = reason.map(|reason| reason.row().label);

@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// Calls of one service share an entry if they fail within the same tick.
 const TICK: Duration = Duration::from_millis(100);
-/// The limit of entries, beyond which the oldest are forgotten.
+/// The limit of entries, which bounds their memory. Beyond it the oldest are forgotten, since deploys query the recent past.
 const ENTRIES_MAX: usize = 8192;
 
 #[derive(Debug, Default)]
 pub(super) struct Unserved {
     /// The calls by their tick and service.
     calls: BTreeMap<(u128, String), u64>,
-    /// The tick of the newest entry that was forgotten.
+    /// The tick of the newest entry that was forgotten. A count that reaches back to this tick is reported as incomplete.
     forgotten: Option<u128>,
 }
 

@@ -30,8 +30,8 @@ const WATCHES_MAX: usize = 1024;
 const WATCHES_PER_CLIENT: usize = 128;
 /// Admins have additional capacity, this fraction (1/n) of the usual one, so that they can evict whoever has filled the rest.
 const ADMINS_PART: usize = 16;
-/// Maximum number of vital calls per client, far more than anybody needs. They do not count as calls either, and nodes
-/// have no stream limit.
+/// Maximum number of [`CallClass::Vital`] calls per client, far more than anybody needs. Nothing else bounds them: they do not
+/// count towards `calls_max`, and the connections of nodes have no stream limit.
 const VITAL_PER_CLIENT: usize = 1024;
 /// A node leaves one slot free for other nodes per this many of its own TCP connections, up to [`TCP_RESERVE_MAX`]. A client
 /// leaves twice as many. A fixed share would not do: one pool may be the only user, or others may have the rest already.
@@ -157,12 +157,12 @@ impl Calls {
     ///
     /// [`Reason::TooManyCalls`] at the client's limit, which is checked first, and [`Reason::Overloaded`] at the node's. A
     /// node that has used its share also gets the latter, because its clients' calls can go elsewhere.
-    pub(super) fn enter(self: &Arc<Self>, weight: CallClass, client: impl Hash) -> Result<Slot, Fault> {
+    pub(super) fn enter(self: &Arc<Self>, call_class: CallClass, client: impl Hash) -> Result<Slot, Fault> {
         let all_max = self.all_max.load(Ordering::Relaxed);
         let client_max = self.client_max.load(Ordering::Relaxed);
         let half = all_max.div_ceil(2);
         // `capacity` limits the calls of all clients together, and `own_max` the calls of this client.
-        let (capacity, own_max) = match weight {
+        let (capacity, own_max) = match call_class {
             CallClass::Vital => return self.enter_vital(client),
             CallClass::Watch => return self.enter_watch(client),
             CallClass::Admin => (all_max.saturating_add(all_max.div_ceil(ADMINS_PART)), client_max),
@@ -175,7 +175,7 @@ impl Calls {
                 self.in_progress.inc();
                 Ok(Slot { calls: self.clone(), kind: SlotKind::Call, key })
             }
-            Err(LimitReached::Client) if weight == CallClass::Forwarded => Err(self.refuse(
+            Err(LimitReached::Client) if call_class == CallClass::Forwarded => Err(self.refuse(
                 "peer",
                 Reason::Overloaded,
                 format!("this node has {half} calls from your node in progress, the maximum per node (half of calls_max); try another"),
@@ -249,7 +249,7 @@ impl Calls {
         let (limit, setting) =
             if is_tcp { (&self.tcp_max, "connections_max") } else { (&self.all_max, "calls_max") };
         let half = limit.load(Ordering::Relaxed) / 2;
-        // Anonymous clients have only half of the node's capacity to begin with.
+        // Anonymous clients may use only half of the node's capacity for calls, so they also get only half of the queue.
         let capacity = if client.is_anonymous() { half / 2 } else { half };
         // TCP connections have no limit per client here.
         let own_max = if is_tcp { usize::MAX } else { capacity.div_ceil(2) };
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn a_node_gets_half_of_the_capacity_and_admins_get_extra() {
         let calls = calls(4, 1);
-        let enter = |weight, client| calls.enter(weight, client).expect("admitted");
+        let enter = |call_class, client| calls.enter(call_class, client).expect("admitted");
         let mut slots = vec![enter(CallClass::Forwarded, "n"), enter(CallClass::Forwarded, "n")];
         assert_eq!(reason(calls.enter(CallClass::Forwarded, "n")), Reason::Overloaded);
         slots.extend([enter(CallClass::Forwarded, "m"), enter(CallClass::Client, "a")]);

@@ -46,7 +46,8 @@ impl<C: Clock + Clone> FixedBudgets<C> {
         if path == exchange::METHOD {
             return Some(&self.exchanges);
         }
-        // Other callers would only be denied, and each denial is a line in the audit log.
+        // Only callers who may deploy get the budget of deploys. Any other caller would be denied, and could use that budget to
+        // fill the audit log, which has a line for each denial.
         let may_deploy =
             caller.has_writing_token() || caller.is_admin_or_operator() || caller.user().is_some();
         if may_deploy && DEPLOY.contains(&(path, DeployTarget::OneService)) {

@@ -55,7 +55,11 @@ impl<R: Metered, S: Service<R, Error = Fault>> Service<R> for RateLimit<'_, S> {
     fn call(&mut self, request: R) -> Self::Future {
         let (class, method) = request.charged_as();
         let is_free = request.is_paid() || super::is_exempt(request.caller());
-        let charged = if is_free { Ok(()) } else { self.limits.charge(class, method, request.request()) };
+        let charged = if is_free {
+            Ok(())
+        } else {
+            self.limits.charge(class, method, request.caller(), request.request())
+        };
         match charged {
             Ok(()) => Either::Left(self.inner.call(request)),
             Err(fault) => Either::Right(ready(Err(self.limits.refuse(request.caller(), fault)))),

@@ -19,9 +19,11 @@
 //! A rule gives each client a budget of its own, unless it is `shared`: then all its clients draw on one.
 //! A client's own budget is charged before shared ones, so that a client over its limit takes nothing from others.
 //!
-//! The limiter is `governor`'s, and `tower_governor` provides only the trait for key extraction. Its responses are not used,
-//! because they truncate `Retry-After` to 0 and do not support gRPC. Nor is its limiter, whose clock reads the processor's
-//! counter: calibrating that counter takes a quarter of a node's startup time.
+//! A request has two classes. Its [`RateClass`] selects its rate limit, and its [`CallClass`] the limit on concurrent calls.
+//!
+//! The token buckets come from `governor`. Of `tower_governor`, only the trait `KeyExtractor` is used. The responses of
+//! `tower_governor` truncate `Retry-After` to 0, and do not support gRPC. The limiter that `tower_governor` builds has a clock
+//! that reads the processor's counter, and calibrating that counter takes a quarter of a node's startup time.
 
 mod budget;
 mod budgets;
@@ -160,7 +162,7 @@ pub fn client_address(address: IpAddr) -> IpAddr {
 }
 
 /// [`Client::of`] as a key extractor of `tower_governor`: takes the client from the [`Caller`] that authentication attached to
-/// the request. A program that embeds a node can key a governor layer of its own by it.
+/// the request. [`RateLimitLayer`] gets the key of each request from it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByClient;
 
@@ -249,46 +251,57 @@ impl<C: Clock + Clone> Limits<C> {
         self.failures.limit_to(config.authentication_failures_max);
     }
 
-    /// Counts a call of `caller` as in progress until the slot is dropped. `weight` is the kind of call, which selects its
-    /// limits. An ordinary call, [`CallClass::Client`], gets other limits if it comes from an anonymous client, an admin or a
-    /// node.
+    /// Counts a call of `caller` as in progress until the slot is dropped. `call_class` selects its limits. An ordinary
+    /// call, [`CallClass::Client`], gets other limits if it comes from an anonymous client, an admin or a node. `rate_class`
+    /// matters only for the [`CallClass::Vital`] calls of nodes.
     ///
     /// # Errors
     ///
     /// [`Reason::TooManyCalls`] at the limit of the client, [`Reason::Overloaded`] at that of this node.
-    pub fn enter(&self, weight: CallClass, class: RateClass, caller: &Caller) -> Result<Slot, Fault> {
+    pub fn enter(
+        &self,
+        call_class: CallClass,
+        rate_class: RateClass,
+        caller: &Caller,
+    ) -> Result<Slot, Fault> {
         match caller.connection.peer() {
-            Some(node) => self.enter_from_node(weight, class, node),
-            None => self.enter_from_client(weight, caller),
+            Some(node) => self.enter_from_node(call_class, rate_class, node),
+            None => self.enter_from_client(call_class, caller),
         }
     }
 
     /// Counts a call that comes from another `node`. A node is a single client, whomever it calls for.
-    fn enter_from_node(&self, weight: CallClass, class: RateClass, node: &NodeId) -> Result<Slot, Fault> {
-        match weight {
+    fn enter_from_node(
+        &self,
+        call_class: CallClass,
+        rate_class: RateClass,
+        node: &NodeId,
+    ) -> Result<Slot, Fault> {
+        match call_class {
             CallClass::Client => self.calls.enter(CallClass::Forwarded, node),
-            // Each class is counted separately, so that the node's other calls take no slots from its gossip.
-            CallClass::Vital => self.calls.enter(weight, (node, class)),
+            // Vital calls are health checks, scrapes, and calls that only nodes may make, such as gossip. The three differ in
+            // rate class, and each key has its own limit. So a node's health checks and scrapes take no slots from its gossip.
+            CallClass::Vital => self.calls.enter(call_class, (node, rate_class)),
             CallClass::Anonymous | CallClass::Admin | CallClass::Forwarded | CallClass::Watch => {
-                self.calls.enter(weight, node)
+                self.calls.enter(call_class, node)
             }
         }
     }
 
     /// Counts a call that enters the cluster at this node. Anonymous clients get less capacity than other clients, and admins
     /// more.
-    fn enter_from_client(&self, weight: CallClass, caller: &Caller) -> Result<Slot, Fault> {
+    fn enter_from_client(&self, call_class: CallClass, caller: &Caller) -> Result<Slot, Fault> {
         let client = Client::of(caller);
-        if weight == CallClass::Watch && is_identified(caller) {
+        if call_class == CallClass::Watch && is_identified(caller) {
             return self.calls.enter_identified_watch(client);
         }
-        if weight == CallClass::Client && client.is_anonymous() {
+        if call_class == CallClass::Client && client.is_anonymous() {
             return self.calls.enter(CallClass::Anonymous, client);
         }
-        if weight == CallClass::Client && caller.is_admin_or_operator() {
+        if call_class == CallClass::Client && caller.is_admin_or_operator() {
             return self.calls.enter(CallClass::Admin, client);
         }
-        self.calls.enter(weight, client)
+        self.calls.enter(call_class, client)
     }
 
     /// Counts a connection of a TCP service. Pools keep many open, so they have a limit of their own.
@@ -313,6 +326,8 @@ impl<C: Clock + Clone> Limits<C> {
     /// Counts a parked connection, which waits for its client to resume it. No limit applies. `node` is its entry node, or `None`
     /// if it has entered the cluster here.
     pub fn enter_parked_connection(&self, node: Option<&NodeId>) -> Slot {
+        // A parked connection has no caller. With the client key `()`, it counts for the total and for `node`, but takes
+        // nothing from the share of a real client.
         self.calls.add_tcp(node, ())
     }
 
@@ -337,17 +352,21 @@ impl<C: Clock + Clone> Limits<C> {
         &self.failures
     }
 
-    /// Charges a request of `class` for the method `path`, which is empty if it is unknown. Nodes of the cluster are exempt:
-    /// what they forward was charged where it entered. [`RateLimit`] skips those calls, whose extensions have no caller.
+    /// Charges the `request` of `caller` for the method `path`, which is empty if it is unknown. The request must have its caller
+    /// in its extensions, where [`ByClient`] looks for it. Forwarded calls lack that extension; [`RateLimitLayer`] skips them,
+    /// since they were charged where they entered.
     ///
     /// # Errors
     ///
     /// [`Reason::RateLimited`], with the exact time until a retry passes.
-    pub(crate) fn charge<T>(&self, class: RateClass, path: &str, request: &Request<T>) -> Result<(), Fault> {
+    pub(crate) fn charge<T>(
+        &self,
+        class: RateClass,
+        path: &str,
+        caller: &Caller,
+        request: &Request<T>,
+    ) -> Result<(), Fault> {
         let client = ByClient.extract(request).map_err(Fault::internal)?;
-        let Some(caller) = request.extensions().get::<Arc<Caller>>() else {
-            return Err(Fault::internal("a request without its caller reached the rate limit"));
-        };
         self.charge_client(class, path, caller, &client)
     }
 

@@ -37,7 +37,7 @@ fn may_overlap(record: &ServiceRecord, offer: &Offer, name: &str) -> bool {
 impl Registry {
     /// Why this node cannot begin to publish `offer`: a provider has one of its names in a namespace while `offer` has no
     /// namespace, or the reverse.
-    pub(crate) fn clash(&self, offer: &Offer) -> Option<String> {
+    pub(crate) fn clash_error(&self, offer: &Offer) -> Option<String> {
         let local = self.local();
         let view = self.members();
         for name in offer.names() {
@@ -64,8 +64,9 @@ impl Registry {
         None
     }
 
-    /// Why `offer` cannot be registered. This is stricter than `clash`: a pattern without a schema may have any name below it.
-    pub(crate) fn possible_clash(&self, offer: &Offer) -> Option<String> {
+    /// Why `offer` cannot be registered; `None` if it can. This is stricter than `clash_error`: a pattern without a schema may
+    /// have any name below it.
+    pub(crate) fn possible_clash_error(&self, offer: &Offer) -> Option<String> {
         let own = self.records();
         let view = self.members();
         for name in offer.names() {

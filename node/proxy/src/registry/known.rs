@@ -1,7 +1,8 @@
 //! Services that the cluster has known, but that nobody serves now.
 //!
 //! Clients retry UNAVAILABLE, and take UNIMPLEMENTED as final. So a restart must not make a service unknown, and each node keeps
-//! the names on disk until the provider has withdrawn them.
+//! the names on disk until the provider has withdrawn them. [`Registry::absent`] decides which of the two a call gets, and
+//! `Registry::await_provider` lets a call wait for a provider to return.
 
 use super::{Method, OverruleCause, Registry, precedence::packages, upkeep::Upkeep};
 use p2p_gossip::engine::{MemberView, View};
@@ -116,7 +117,8 @@ impl KnownServices {
         Ok(Self { file: Some(Arc::new(file)), saved: loaded.ok().unwrap_or_default() })
     }
 
-    /// Hands the names to `registry`. A node that is `joining` calls no service unknown before it has met another node.
+    /// Hands the names to `registry`. A node that is `joining` cannot tell yet which services exist. So until it has met another
+    /// node, it refuses calls of unknown services with UNAVAILABLE instead of UNIMPLEMENTED.
     pub fn restore(&self, registry: &Registry, joining: bool) {
         registry.remembered.store(Arc::new(Remembered { joining, ..self.saved.clone() }));
     }
@@ -162,9 +164,15 @@ impl Registry {
                 || self.local.load().contains_key(service))
     }
 
-    /// The error for a `path` that is not in the table, if that may be only because its providers are away.
+    /// Decides whether a call of `path`, which is not in the table, is worth a retry.
+    ///
+    /// - `Some`: the method may exist, but no provider serves it now. The fault is UNAVAILABLE, which clients retry.
+    /// - `None`: the method does not exist. The call is to be refused with UNIMPLEMENTED, which is final.
+    ///
+    /// The first of the numbered rules that applies decides.
     #[cold]
     pub fn absent(&self, path: &str) -> Option<Fault> {
+        // 1. Final: the path is malformed, or is reserved for built-in services, which do not depend on providers.
         let path = path.parse::<MethodPath>().ok()?;
         if path.is_reserved() {
             return None;
@@ -174,33 +182,40 @@ impl Registry {
         let remembered = self.remembered.load();
         let providers = self.publishers(&view, service);
 
-        // The service is published, by name or by a pattern, but the policy leaves it no provider.
-        let are_all_ignored = providers.iter().all(|provider| self.is_ignored(provider.node, service));
-        if are_all_ignored && self.enforces_providers_of(service) && self.is_published(&view, service) {
+        // 2. Retryable: the service is published, but the policy leaves it no provider. This includes a service that only a
+        // pattern covers, for which `providers` is empty.
+        let has_permitted_provider =
+            providers.iter().any(|provider| !self.is_ignored(provider.node, service));
+        if !has_permitted_provider && self.enforces_providers_of(service) && self.is_published(&view, service)
+        {
             return Some(self.no_provider(&path));
         }
 
-        // The table may have been replaced since the caller's lookup.
+        // 3. Retryable: a provider lists the method. The table may have been replaced since the caller's lookup.
         let mut listed = providers.iter().flat_map(|provider| &provider.record.methods);
         if listed.any(|method| method.name == path.method()) {
             return Some(self.no_provider(&path));
         }
 
-        // A schema that lacks the method is final. Without any schema, the method may exist.
+        // 4. No provider lists the method. That is final if a provider has a schema; without a schema, the method may exist.
         if !providers.is_empty() {
             let has_schema = providers.iter().any(|provider| !provider.record.methods.is_empty());
             return if has_schema { None } else { Some(self.no_provider(&path)) };
         }
 
-        // Nobody publishes the service, which is final only if this node would know of it.
+        // 5. Retryable: nobody publishes the service, but its last provider is away and has not withdrawn it.
         if let Some(last) = remembered.last_provider(service)
             && !last.is_authoritative(&view)
         {
             return Some(unavailable(&path, &format!("{} is down or out of reach", last.node)));
         }
+
+        // 6. Retryable: this node has met no other node, so it cannot know of the service.
         if remembered.is_still_joining(&view) {
             return Some(unavailable(&path, "this node has not reached its cluster yet"));
         }
+
+        // 7. Final: the service has never existed, or was withdrawn.
         None
     }
 
@@ -221,8 +236,13 @@ impl Registry {
         self.remembered.load().services.values().any(|last| last.node != self.node)
     }
 
-    /// Waits until the method `path` `is_ready`, and returns it. Waits only while a provider's node may be restarting,
-    /// or while `queued_until` has not passed and an instance may return.
+    /// Waits until the method `path` `is_ready`, and returns it. Returns `None` once neither of two reasons to wait applies:
+    ///
+    /// 1. *Restart*: a provider's node may be restarting. This lasts at most [`MemberView::RESTART_TIMEOUT_MAX`].
+    /// 2. *Queue*: the call's `queue_timeout`, which ends at `queued_until`, has not passed, and an instance may return.
+    ///
+    /// During a restart, the call counts for [`Self::has_waiting_calls`], and so delays a stop of this node. A call that is
+    /// merely queued does not.
     pub(crate) async fn await_provider(
         &self,
         path: &MethodPath,
@@ -231,31 +251,37 @@ impl Registry {
     ) -> Option<Arc<Method>> {
         let began = Instant::now();
         let mut updates = self.updates();
-        let mut waiting_guard = Some(self.waiting_calls.guard());
+        let mut restart_guard = Some(self.waiting_calls.guard());
         loop {
-            // This is checked before the lookup, or a provider that returns in between would be missed.
+            // Both reasons are checked before the lookup, or a provider that returns in between would be missed.
             let is_restarting =
                 began.elapsed() < MemberView::RESTART_TIMEOUT_MAX && self.is_restarting(path.service());
-            // The rest of the `queue_timeout` applies only while an instance may return.
-            let time_left = match queued_until {
-                Some(end) if self.may_return(path) => end.duration_since(Instant::now()),
-                Some(_) | None => Duration::ZERO,
-            };
+            let queue_time_left = self.queue_time_left(path, queued_until);
             if let Some(method) = self.find(path.as_wire()).filter(|method| is_ready(method)) {
                 return Some(method);
             }
             let delay = if is_restarting {
-                waiting_guard.get_or_insert_with(|| self.waiting_calls.guard());
+                // 1. Restart.
+                restart_guard.get_or_insert_with(|| self.waiting_calls.guard());
                 UPDATE_DELAY
             } else {
-                // A stopping node keeps its listeners open only for calls that wait for another node.
-                waiting_guard = None;
-                if time_left.is_zero() {
+                // 2. Queue.
+                restart_guard = None;
+                if queue_time_left.is_zero() {
                     return None;
                 }
-                time_left.min(UPDATE_DELAY)
+                queue_time_left.min(UPDATE_DELAY)
             };
+            // Either reason can expire without an update of the registry, so the wait for an update is limited.
             tokio::time::timeout(delay, updates.changed()).await.ok();
+        }
+    }
+
+    /// How much longer a call of `path` may stay queued. Zero if it has no `queue_timeout`, or if no instance may return.
+    fn queue_time_left(&self, path: &MethodPath, queued_until: Option<Instant>) -> Duration {
+        match queued_until {
+            Some(end) if self.may_return(path) => end.duration_since(Instant::now()),
+            Some(_) | None => Duration::ZERO,
         }
     }
 
@@ -275,10 +301,16 @@ impl Registry {
         {
             return false;
         }
+        self.method_may_exist(path)
+    }
+
+    /// Whether the method `path` may exist: it is missing only because its providers are away, or it is in the table.
+    fn method_may_exist(&self, path: &MethodPath) -> bool {
         self.absent(path.as_wire()).is_some() || self.find(path.as_wire()).is_some()
     }
 
-    /// Whether a call waits for a restarting provider.
+    /// Whether a call waits for a restarting provider. A stopping node waits for such calls, since it would not learn of the
+    /// provider's return after it has left gossip.
     pub fn has_waiting_calls(&self) -> bool {
         self.waiting_calls.get() > 0
     }

@@ -173,7 +173,7 @@ impl Registry {
     /// Why this node cannot provide `methods`: another node provides one of them with a different streaming kind. Methods that
     /// this node already hosts do not conflict. Otherwise a provider that took over while their process was restarting would
     /// keep them out.
-    pub(crate) fn conflict(&self, methods: &[MethodInfo]) -> Option<String> {
+    pub(crate) fn streaming_conflict_error(&self, methods: &[MethodInfo]) -> Option<String> {
         let table = self.table();
         let local = self.local();
         for ours in methods {

@@ -127,11 +127,13 @@ impl Upkeep {
         self.publishers.keys().chain(self.inputs.local.keys()).cloned().chain(in_policy)
     }
 
-    /// The entries that the changes since `before` concern. Updates `publishers` on the way.
+    /// The entries that the changes since `before` concern. Each numbered case names a change, and the entries that it
+    /// concerns. Updates `publishers` on the way.
     fn affected_since(&mut self, here: &NodeId, before: &Inputs) -> AffectedEntries {
         let now = self.inputs.clone();
         let mut affected = AffectedEntries::default();
         let mut is_local_changed = !Arc::ptr_eq(&before.local, &now.local);
+        // 1. A member has changed: its services.
         for change in now.view.changes(&before.view) {
             let are_facts_same = change.before.map(|member| routing_facts(member))
                 == change.now.map(|member| routing_facts(member));
@@ -146,18 +148,22 @@ impl Upkeep {
                 );
             }
         }
+        // 2. The way to a member has changed: all its services.
         for node in now.reached_differently(before) {
             if let Some(member) = now.view.members.get(node) {
                 affected.names.extend(member.records.services.keys().cloned());
             }
         }
+        // 3. This node or its services have changed: its former and current services.
         if is_local_changed {
             affected.names.extend(before.local.keys().chain(now.local.keys()).cloned());
         }
+        // 4. This node has moved to another zone: all nodes, since other nodes are near now.
         let has_moved = before.zone(here) != now.zone(here);
         if has_moved {
             affected.nodes.extend(now.view.members.keys().filter(|node| *node != here).cloned());
         }
+        // 5. The zone or the policy has changed: all services, since their providers are ordered by zone and filtered by policy.
         let is_policy_changed =
             before.policy.as_ref().map(Arc::as_ptr) != now.policy.as_ref().map(Arc::as_ptr);
         if has_moved || is_policy_changed {

@@ -66,7 +66,8 @@ pub(super) fn encode_timeout(left: Duration) -> HeaderValue {
     let value =
         p2p_transport::arena::header_value(&[itoa::Buffer::new().format(count).as_bytes(), unit.as_bytes()]);
     let mut value = value.unwrap_or(HeaderValue::from_static("0n"));
-    // Each differs, so it should not evict repeated headers from HTTP/2's table (RFC 7541 § 6.2.3).
+    // A sensitive value stays out of HTTP/2's header table (RFC 7541 § 6.2.3). Each timeout differs, so it would only evict
+    // headers that do repeat.
     value.set_sensitive(true);
     value
 }

@@ -74,7 +74,7 @@ impl Call<'_> {
         // On a copy, so that a hedge that the budget denies leaves no trace.
         let mut with_hedge = attempts.clone();
         let position = with_hedge.hedge(&report.pending, reason, candidates, &mut rand::rng())?;
-        // Hedges would add to the load of a service that is only busy.
+        // A hedge adds to the load of a process that may just be busy, so such a hedge must take from the retry budget.
         if report.may_be_busy && !self.router.retry_budget().take(self.router.now()) {
             return None;
         }

@@ -20,10 +20,15 @@ pub fn bucket(duration: Duration) -> usize {
     }
     // The two bits below the highest one select the quarter.
     let part = usize::try_from((micros >> (octave - 2)) & 3).expect("two bits");
-    (1 + (octave - FIRST_OCTAVE) as usize * PARTS + part).min(BUCKETS - 1)
+    let quarter = (octave - FIRST_OCTAVE) as usize * PARTS + part;
+    // Bucket 0 holds the durations below the first octave, so the quarters begin at bucket 1.
+    (1 + quarter).min(BUCKETS - 1)
 }
 
 /// The exclusive upper bound of the bucket, in microseconds.
+///
+/// This computes the *start* of the quarter with the number `bucket`. Since bucket `n` holds quarter `n - 1`, that start is the
+/// end of the bucket, and no 1 has to be subtracted.
 pub fn bound(bucket: usize) -> u64 {
     let (octave, part) = (bucket / PARTS, bucket % PARTS);
     ((PARTS + part) as u64) << (octave + FIRST_OCTAVE as usize - 2)

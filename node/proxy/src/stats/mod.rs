@@ -281,6 +281,7 @@ impl Window {
     pub fn rows(&self, now: MonotonicTime) -> impl Iterator<Item = StatsRow> + use<> {
         let first = slot_at(now).saturating_sub(SLOTS as u64 - 1);
         let began = MonotonicTime::at(Duration::from_secs(first * SLOT.as_secs()));
+        // At least a second, or the first calls after a start would be divided by almost zero.
         let seconds = now.since(began).as_secs_f64().max(1.0);
         let mut slots: Vec<_> =
             self.slots.iter().flatten().filter(|slot| slot.number >= first).cloned().collect();

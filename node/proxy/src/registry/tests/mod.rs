@@ -187,9 +187,9 @@ fn a_substitute_does_not_keep_out_a_restarted_process() {
 
     // Nor at its own node, where a new service would be in conflict.
     let methods = [orders_get(StreamingKind::Server)];
-    assert!(registry.conflict(&methods).is_some());
+    assert!(registry.streaming_conflict_error(&methods).is_some());
     host_orders(&registry, StreamingKind::Server, ServiceState::NotServing);
-    assert_eq!(registry.conflict(&methods), None);
+    assert_eq!(registry.streaming_conflict_error(&methods), None);
 }
 
 #[test]

@@ -457,7 +457,8 @@ impl Queue {
             Some(method) => method.access,
             None => access_of(path.as_str()),
         };
-        // `authorize` counts the call in the metrics, which have an allowed call already. So it runs only for a denied call.
+        // `authorize` counts each decision in the metrics, and this call was counted as allowed when it arrived. So `allows`
+        // decides, and `authorize` runs only to record a denial and return its fault.
         if !self.auth.allows(caller, access, path.as_str()) {
             self.auth.authorize(caller, access, path.as_str(), path.as_str())?;
         }

@@ -81,7 +81,7 @@ impl Exchange {
     /// The end of a response whose upload is still running. The client may be waiting for the end of the response, so it gets
     /// that now. The call's trailers follow once the upload has ended.
     fn finish_later(self, trailers: HeaderMap) -> Body {
-        // The server's own trailers can only travel with the status.
+        // The server's own trailers can only travel with the status, so a response that has such trailers cannot end early.
         let has_only_status = trailers.len() == 1;
         let early_end = if has_only_status { Some(Frame::data(EARLY_END)) } else { None };
         let status = stream::once(async move {

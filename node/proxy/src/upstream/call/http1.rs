@@ -76,6 +76,7 @@ impl RequestBody {
 
     /// Releases or withholds a body that was held back, and returns what the response's `status` means for the unsent rest.
     fn settle(&self, status: StatusCode) -> RestOfUpload {
+        // 1. The server does not get a body that stays held back.
         if let Some(hold) = &self.hold {
             // After a success, the server may be reading while it responds.
             if status.is_success() {
@@ -87,10 +88,11 @@ impl RequestBody {
                 return RestOfUpload::Refused;
             }
         }
+        // 2. An error refuses the rest of any body.
         if status >= StatusCode::BAD_REQUEST {
             return RestOfUpload::Refused;
         }
-        // Clients such as curl stop sending at a redirect, so no server can rely on the rest.
+        // 3. A safe method needs no body. Clients such as curl stop sending at a redirect, so no server can rely on the rest.
         if self.has_safe_method || status.is_redirection() {
             return RestOfUpload::Optional;
         }

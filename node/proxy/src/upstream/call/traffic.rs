@@ -1,5 +1,8 @@
 //! The open calls of an instance. All definitions of the instance share this state, so that no call is orphaned when one
 //! definition replaces another.
+//!
+//! Two events end open calls, and both send the signal `end_streams`. A *drain* that ends streams also ends the requests that
+//! still await a response. A *fence*, which a failed health check raises, ends only streams.
 
 use super::{counts::CallCounter, slots::TicketQueue};
 use crate::{database::Symptoms, endpoint::monotonic_time, stats::hang::HangState, upstream::UpstreamId};
@@ -62,7 +65,7 @@ impl Traffic {
     pub(crate) async fn request_end(&self, now: Instant) {
         let earliest = now + RESPONSE_GRACE;
         let mut signal = self.end_streams.subscribe();
-        // A fence sends the same signal, but ends only streams.
+        // A signal while the instance is fenced is ignored, since a fence ends only streams.
         while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
         // Boxed, so that the future of each call stays small.
         Box::pin(tokio::time::sleep_until(earliest)).await;

@@ -173,7 +173,7 @@ impl AdminCommands {
             warnings.extend(candidate.schema_warning());
             candidates.push(candidate);
         }
-        warnings.extend(self.shared_with(&candidates));
+        warnings.extend(self.shared_name_warning(&candidates));
 
         let registration = Registration { candidates, settings: definition.settings, terms, warnings };
         let commit = tokio::spawn(self.clone().commit_registration(registration));
@@ -251,7 +251,7 @@ impl AdminCommands {
             .map(|candidate| offer(&candidate.id, settings, Some(&candidate.learned)))
             .collect();
         for offer in &offers {
-            if let Some(message) = self.hosting.registry.possible_clash(offer) {
+            if let Some(message) = self.hosting.registry.possible_clash_error(offer) {
                 return Err(Problem::Conflict(message));
             }
         }
@@ -301,12 +301,13 @@ impl AdminCommands {
     }
 
     /// A warning if other nodes provide one of the names already: they may run another deployment of the same software.
-    fn shared_with(&self, candidates: &[Candidate]) -> Option<String> {
+    fn shared_name_warning(&self, candidates: &[Candidate]) -> Option<String> {
         let described = candidates
             .iter()
             .flat_map(|candidate| candidate.learned.services.iter().map(|service| &service.name));
         let mut names = candidates.iter().map(|candidate| &candidate.id.name).chain(described);
-        let shared = names.find_map(|name| new_provider::also_provided(&self.hosting.registry, name))?;
+        let shared =
+            names.find_map(|name| new_provider::other_providers_warning(&self.hosting.registry, name))?;
         Some(format!("{shared}; if this is another deployment, register it with --namespace"))
     }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 const NAMED_MAX: usize = 5;
 
 /// A warning that names the other nodes which provide `name` already: they may run another deployment of the same software.
-pub(super) fn also_provided(registry: &Registry, name: &ServiceName) -> Option<String> {
+pub(super) fn other_providers_warning(registry: &Registry, name: &ServiceName) -> Option<String> {
     let view = registry.cluster();
     let others = view.members.iter().filter(|(node, member)| {
         *node != registry.node() && !member.evicted && member.records.services.contains_key(name)
@@ -54,7 +54,7 @@ pub(in crate::upstream) fn warnings(hosting: &Hosting, configured: &[Definition]
             ));
         }
         let gets_calls = !matches!(objection, Some(OverruleCause::Ignored(_)));
-        if gets_calls && let Some(shared) = also_provided(registry, name) {
+        if gets_calls && let Some(shared) = other_providers_warning(registry, name) {
             warnings.push(format!("{shared}; if this is another deployment, give its entry a `namespace`"));
         }
     }

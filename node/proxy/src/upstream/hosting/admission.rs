@@ -92,11 +92,11 @@ impl Admission {
             return Err(Problem::Conflict(format!("this node implements {} itself", offer.name)));
         }
         for service in offer.described.iter() {
-            if let Some(conflict) = self.registry.conflict(&service.methods) {
+            if let Some(conflict) = self.registry.streaming_conflict_error(&service.methods) {
                 return Err(Problem::Conflict(conflict));
             }
         }
-        if let Some(clash) = self.registry.clash(offer) {
+        if let Some(clash) = self.registry.clash_error(offer) {
             return Err(Problem::Conflict(clash));
         }
         Ok(())

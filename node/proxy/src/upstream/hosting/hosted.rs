@@ -1,4 +1,13 @@
 //! One upstream of this node: what an admin has requested, what its checks have found, and what follows from both.
+//!
+//! An admin or a deploy sets the *desired state*: serving, draining or disabled. The checks set `problem`. The *published state*
+//! is the desired state, except that an upstream which should serve but has a problem is not serving. A problem may also mean:
+//!
+//! | the upstream | when | consequence |
+//! |---|---|---|
+//! | is a *last resort* | it may just be busy, or have failed by chance | it gets the calls that no other instance can take |
+//! | is *fenced* | its health URL fails, and its settings make that URL binding | it gets no call, and its streams may be ended |
+//! | is a *standby* | it *declines* its check, and its settings allow that | its failure is reported as intended |
 
 use super::health::{self, CheckFailure, Remedy};
 use crate::{
