@@ -14,8 +14,10 @@ pub(super) fn for_denied_call(
     policy: Option<&Policy>,
     path: &str,
 ) -> Option<String> {
+    // 1. A workload.
     if let Some(workload) = requester.workload {
-        // The entry node has the advice in the log of its listener, unless it has left the decision to this node.
+        // The error has advice only if the entry node has forwarded the call, and so left the decision to this node. Otherwise
+        // the advice is in the log of the entry node's listener.
         let entry_node = requester.forwarded_by?;
         if !decision.is_unlisted() {
             return None;
@@ -27,6 +29,7 @@ pub(super) fn for_denied_call(
         ));
     }
     match requester.principal {
+        // 2. A Unix user without credentials.
         Principal::Anonymous => {
             let uid = requester.uid?;
             if let Some(listener_connection) = caller.connection.as_listener_connection()
@@ -40,8 +43,9 @@ pub(super) fn for_denied_call(
             }
             Some(format!("{advice}, or without a policy list uid:{uid} in `access`"))
         }
-        // No rule makes up for what the token itself lacks.
+        // 3. A token that lacks the scope, or whose subject no admin has chosen or allowed. No rule makes up for that.
         Principal::Token(_) if !requester.in_scope || !requester.subject_vouched => None,
+        // 4. Any other token or certificate, if it is denied because no rule lists it.
         Principal::Token(_) | Principal::Certificate(_) => {
             if requester.uid.is_some() || !decision.is_unlisted() {
                 return None;

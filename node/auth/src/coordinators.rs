@@ -50,7 +50,7 @@ fn is_certified_by_root(coordinator: &MemberView) -> bool {
     }
 }
 
-/// Whether the coordinator with this certificate has a CA of its own, which may not vouch for admins.
+/// Whether the coordinator with this certificate has a CA of its own instead of the root. That CA may not certify admins.
 pub fn has_joined(coordinator: &PeerCertificate) -> bool {
     !coordinator.vouchers.is_empty()
 }

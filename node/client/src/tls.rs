@@ -52,7 +52,7 @@ fn certificates(pem: &[u8]) -> impl Iterator<Item = CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok)
 }
 
-/// The certificates that `options` trust. If they demand a role, only the certificates that may vouch for that role.
+/// The certificates that `options` trust. If they demand a role, only the certificates that may certify that role.
 pub(crate) fn roots(options: &ConnectOptions) -> Result<RootCertStore, ConnectError> {
     let ca_pem = options.ca_pem.as_deref().ok_or(ConnectError::NoCa)?;
     // Built even if a role narrows it below, to reject a file without certificates.
@@ -76,7 +76,7 @@ pub(crate) fn server_name(endpoint: &Endpoint) -> Option<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).ok()
 }
 
-/// Selects the `trusted` certificates that may vouch for nodes with `role`: certificates that name no role, such as CAs, and
+/// Selects the `trusted` certificates that may certify nodes with `role`: certificates that name no role, such as CAs, and
 /// stand-alone certificates with that role. Every root can issue certificates, so the holder of any other stand-alone certificate
 /// could grant itself the role.
 fn roots_for(role: Role, trusted: impl Iterator<Item = CertificateDer<'static>>) -> RootCertStore {

@@ -31,7 +31,7 @@ use std::{
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
-/// The shortest interval between two dials of [`PeerPool::dial_own`]. Those dials only spare calls a change of threads.
+/// The shortest interval between two dials of [`PeerPool::dial_own`]. No call waits for such a dial, so it is not urgent.
 const OWN_DIAL_DELAY_MS: u64 = 100;
 
 /// Open connections to other nodes.
@@ -323,12 +323,15 @@ impl PeerPool {
         now: tokio::time::Instant,
     ) -> Option<PeerStream> {
         let stream = self.stream_at(node, address, now)?;
+        // A stream over our own connection needs the following once, to start its monitor. A stream that the peer has opened
+        // needs it for every call.
         if stream.0.opened_by_peer || !stream.liveness().is_monitored() {
             let peer_address = (node.clone(), address);
             // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
             match self.slots.existing(&peer_address) {
                 Some(own) => self.recovery.check(&own),
-                // The peer may have needed a relay where this node needs none.
+                // A connection of our own is better in two cases: the stream's reader runs in another lane, or this node reaches
+                // the peer on its LAN, while the peer may have needed a relay.
                 None if stream.0.lane != Lane::current() || self.relays.lan.has_reached(node) => {
                     self.dial_own(&peer_address)
                 }

@@ -1,4 +1,10 @@
 //! Peers that stop responding: they are reported as unreachable and dialled again, and their dead connections are closed.
+//!
+//! 1. A *monitored* connection is probed when a response is late. If the probe gets no response either, it is *silent*.
+//! 2. The peer of a silent connection is listed as *unreachable*, and is dialled until a new connection responds.
+//! 3. `CATCH_UP_DELAY` later, a connection that is still silent is marked as *replaced*, so that its calls can be repeated.
+//! 4. Calls that cannot be repeated stay on the silent connection. It gets a last chance to recover, and is then closed, unless
+//!    it carries TCP streams.
 
 use crate::{
     Cluster, PeerAddress, PeerConnection, PeerSlot, PeerStream, SlotTable,
@@ -95,6 +101,7 @@ impl Recovery {
             if slot.has(|open| open.liveness().is_monitored()) {
                 self.check(&slot);
             } else if changed_state(&slot.connector().key.peer_address) == Some(MemberState::Down) {
+                // No call has used these connections, so they need no replacement. A ping only finds out whether to close them.
                 slot.all().iter().for_each(|open| open.as_ref().pinger().ping_or_close());
             }
         }

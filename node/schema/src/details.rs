@@ -19,7 +19,8 @@ static STANDARD_TYPES: LazyLock<Arc<Schema>> = LazyLock::new(|| {
     Arc::new(Schema::decode(descriptors::join(files)).expect("tonic's descriptors are valid"))
 });
 
-/// The name under which clients know a file of `google.rpc`. tonic leaves out the folder.
+/// The name under which clients know a file of `google.rpc`. tonic leaves out the folder. `None` if `file` has its folder, and
+/// so keeps its name.
 fn usual_name(file: &str) -> Option<String> {
     if file.contains('/') { None } else { Some(format!("google/rpc/{file}")) }
 }

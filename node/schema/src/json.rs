@@ -51,14 +51,14 @@ fn parse(message: &MessageDescriptor, json: &str) -> Result<DynamicMessage, Faul
     let options = DeserializeOptions::new().deny_unknown_fields(true);
     let tracked = serde_path_to_error::Deserializer::new(&mut reader, &mut track);
     let decoded = DynamicMessage::deserialize_with_options(message.clone(), tracked, &options);
-    let decoded =
-        decoded.map_err(|error| invalid_json_fault(message, field_of(&track.path(), &error), &error))?;
+    let decoded = decoded
+        .map_err(|error| invalid_json_fault(message, faulty_field_path(&track.path(), &error), &error))?;
     reader.end().map_err(|error| invalid_json_fault(message, None, &error))?;
     Ok(decoded)
 }
 
 /// The path of the field that caused `error`, such as `lines[2].amount`; `None` for the message as a whole.
-fn field_of(path: &serde_path_to_error::Path, error: &serde_json::Error) -> Option<String> {
+fn faulty_field_path(path: &serde_path_to_error::Path, error: &serde_json::Error) -> Option<String> {
     let path = path.to_string();
     // A question mark stands for an unknown part of the path.
     let path = path.split('?').next().unwrap_or_default().trim_end_matches('.');

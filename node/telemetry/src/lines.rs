@@ -222,7 +222,8 @@ impl LogFile {
             self.is_torn = false;
         }
         let written = self.file.write_all(line.as_bytes());
-        // A disk that becomes full may take part of a line.
+        // A disk that becomes full may take part of a line. If the file cannot be checked, it is assumed to be torn, which costs
+        // at most an empty line.
         written.inspect_err(|_| self.is_torn = is_torn(&self.path).unwrap_or(true))
     }
 }

@@ -112,7 +112,7 @@ const QUIET_LIBRARIES: &str = "h2=info,hyper=info,tonic=info,tower=info,reqwest=
 const QUIET_RUSTLS: &str = "rustls=off,";
 
 /// The first directive in `filter` that is neither a level nor a known target.
-fn unknown_directive(filter: &str) -> Option<String> {
+fn first_unknown_directive(filter: &str) -> Option<String> {
     let is_target = |directive: &str| {
         directive.contains(['=', ':', '[']) || CRATES.iter().any(|name| directive.starts_with(name))
     };
@@ -123,7 +123,7 @@ fn unknown_directive(filter: &str) -> Option<String> {
 fn parse(filter: &str) -> Result<EnvFilter, String> {
     // An unknown directive must not silence warnings, least of all the warning about itself. A later level overrides this
     // minimum.
-    let minimum = if unknown_directive(filter).is_some() { "warn," } else { "" };
+    let minimum = if first_unknown_directive(filter).is_some() { "warn," } else { "" };
     let standard = standard_levels(filter);
     let is_verbose = standard
         .split(',')
@@ -134,7 +134,7 @@ fn parse(filter: &str) -> Result<EnvFilter, String> {
 }
 
 fn warn_of_unknown_directive(filter: &str) {
-    if let Some(directive) = unknown_directive(filter) {
+    if let Some(directive) = first_unknown_directive(filter) {
         p2p_types::warn!(
             word = directive,
             "log_level: taken for the name of a crate, because it is none of error, warn, info, debug and trace"

@@ -231,7 +231,8 @@ impl<C: Connector> Pool<C> {
         state.open.iter().rev().find_map(|open| self.permit(open))
     }
 
-    /// Waits for an additional connection, or for a stream that becomes free first.
+    /// Reserves a stream for a call that found none in its own lane. The numbered choices are tried in order, and again whenever
+    /// a stream becomes free or a dial succeeds.
     async fn wait_for_stream(
         self: &Arc<Self>,
         is_upload: bool,
@@ -242,19 +243,22 @@ impl<C: Connector> Pool<C> {
             freed.as_mut().enable();
             let dial = {
                 let mut state = self.state();
+                // 1. A suitable connection of this lane.
                 if let Some(permit) = self.reserve_suitable(&state, is_upload, Some(Lane::current())) {
                     return Ok(Some(permit));
                 }
+                // 2. A full pool cannot dial, so the call takes any free stream, or is refused.
                 if state.open.len() >= CONNECTIONS_MAX {
                     return Ok(self
                         .reserve_suitable(&state, is_upload, None)
                         .or_else(|| self.reserve_any(&state)));
                 }
                 let dial = self.dial(&mut state, C::Options::default(), is_upload);
-                // Another thread's connection is better than waiting.
+                // 3. A suitable connection of another lane is better than waiting. The dial goes on, for later calls.
                 if let Some(permit) = self.reserve_suitable(&state, is_upload, None) {
                     return Ok(Some(permit));
                 }
+                // 4. After a failed dial, even an unsuitable connection is better than waiting for the next dial.
                 if state.dial_failed
                     && let Some(permit) = self.reserve_any(&state)
                 {
@@ -262,6 +266,7 @@ impl<C: Connector> Pool<C> {
                 }
                 dial
             };
+            // 5. Wait. A failed dial is the call's error only if the pool has no connection at all.
             let dialled = tokio::select! {
                 biased;
                 () = freed => continue,
@@ -379,7 +384,7 @@ impl<C: Connector> Pool<C> {
         self.retain(|open| !open.as_ref().is(connection));
     }
 
-    /// Drops the connections without reserved streams, except one of each kind and lane.
+    /// Drops the connections without reserved streams. Each lane keeps one such connection for uploads, and one for other calls.
     pub fn close_spare(&self) {
         let mut retained_kinds = HashSet::new();
         self.state().open.retain(|open| {

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a response, in bytes. The key set of GitHub has about 8 KiB.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
-/// An issuer, and the CAs that vouch for its server.
+/// An issuer, and the CAs that verify its server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OidcProvider {
     issuer: String,

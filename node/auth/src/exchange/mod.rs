@@ -42,7 +42,7 @@ pub enum VerifyError {
     /// The token is at fault.
     #[error("the ID token is not valid: {0}")]
     Invalid(#[from] InvalidToken),
-    /// No rule names the issuer that the token claims. Nothing vouches for that text.
+    /// No rule names the issuer that the token claims. That text is unverified.
     #[error("no token_exchange rule of this coordinator names the issuer of the ID token")]
     UnknownIssuer(String),
     /// The issuer cannot be reached, and no cached key helps.

@@ -30,7 +30,8 @@ impl fmt::Display for Mismatch {
     }
 }
 
-/// The first of `rules` that `claims` satisfy. With an `audience`, only the rules for that audience are considered.
+/// The first of `rules` that `claims` satisfy. With an `audience`, only the rules for that audience are considered. If no
+/// rule matches, the error describes the rule with the fewest differences.
 pub fn find_rule<'a>(
     rules: &'a [ExchangeRule],
     claims: &Claims,
@@ -49,7 +50,7 @@ pub fn find_rule<'a>(
         if rule.issuer != claims.issuer() || !audiences.contains(&rule.audience.as_str()) {
             continue;
         }
-        let differences = differences(rule, claims);
+        let differences = describe_differences(rule, claims);
         if differences.is_empty() {
             return Ok(rule);
         }
@@ -61,8 +62,8 @@ pub fn find_rule<'a>(
     Err(closest)
 }
 
-/// Describes each claim of `rule` that has another value in `claims`.
-fn differences(rule: &ExchangeRule, claims: &Claims) -> Vec<String> {
+/// Describes each claim of `rule` that has another value in `claims`. An empty list means that the rule matches.
+fn describe_differences(rule: &ExchangeRule, claims: &Claims) -> Vec<String> {
     let mut differences = Vec::new();
     for (name, expected) in &rule.claims {
         match claims.text(name) {

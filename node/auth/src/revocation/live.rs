@@ -1,4 +1,6 @@
 //! Open connections, and the certificates and tokens that they depend on.
+//!
+//! The *vouchers* of a certificate are the coordinators whose own CAs have issued it or its predecessors.
 
 use crate::pace::Pace;
 use p2p_identity::PeerCertificate;

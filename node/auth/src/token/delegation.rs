@@ -1,4 +1,8 @@
 //! Which subjects a token may give to the tokens that it issues.
+//!
+//! A token that issues another token is that token's *minter*. A token's subject is *vouched for* if an admin has chosen it, has
+//! allowed it in the minter's `may_issue`, or if it is the minter's own subject and is vouched for there. Any other subject is
+//! merely the minter's choice, so a policy does not honour it.
 
 use super::AccessToken;
 use p2p_policy::NameGlob;

@@ -294,8 +294,9 @@ impl Issuer {
             match self.create_key(&identity, now) {
                 Ok(key) => {
                     usable.push(key);
-                    let surplus = usable.len().saturating_sub(MAX_KEYS);
-                    usable.drain(..surplus);
+                    // Beyond the limit, the oldest keys are dropped.
+                    let excess_count = usable.len().saturating_sub(MAX_KEYS);
+                    usable.drain(..excess_count);
                     self.store.store_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
                     changed = true;
                 }
@@ -395,11 +396,13 @@ impl Issuer {
             self.rotate(now)?;
         }
         let now = now.as_secs();
+        // A key is replaced when a third of its lifetime is left, and must outlast its tokens.
         let max_ttl = self.signer_ttl / 3;
         let ttl = if new.ttl.is_zero() { DEFAULT_TTL.min(max_ttl) } else { new.ttl };
         if ttl > max_ttl || ttl.as_secs() == 0 {
             return Err(IssueError::Ttl);
         }
+        // If the subject's tokens are revoked up to a time in the future, the token is dated then, or it would be revoked, too.
         let issued_at = now.max((self.revoked_before)(&new.subject).unwrap_or(0));
         if issued_at > now + MAX_POSTDATING {
             return Err(IssueError::Revoked { subject: new.subject.clone(), before: issued_at });

@@ -4,6 +4,7 @@
 //! it for token signing: a stolen worker has no such certificate. A known key is stored on disk, and kept until its
 //! certificate expires or is no longer trusted, or its coordinator has too many keys that expire later.
 //! A key that its coordinator no longer publishes is *orphaned*. Another member then publishes it, for nodes that start later.
+//! An *offer* is a certificate chain from a node record or the disk, which becomes a known key once it is verified.
 
 use super::{key::VerifyingKey, verifier::Verifier};
 use arc_swap::ArcSwap;
@@ -84,6 +85,7 @@ impl VerificationState {
     /// Remembers the refusal of a chain. Returns whether this is the chain's first refusal.
     fn record_refusal(&mut self, fingerprint: [u8; 32], now: UnixTime) -> bool {
         let is_first = !self.refused.contains_key(&fingerprint);
+        // A full table is cleared, to bound its memory. The forgotten chains are merely verified and logged once more.
         if self.refused.len() >= MAX_SIGNERS {
             self.refused.clear();
         }
@@ -188,11 +190,13 @@ impl Signers {
         let mut verification = lock(&self.verification);
         let before = self.known.load();
         let mut known = HashMap::clone(&before);
+        // 1. Drop the keys that have expired, or that a change of trust has invalidated.
         known.retain(|_, signer| now.as_secs() <= signer.not_after);
         if verification.update_trust(trust) {
             known.retain(|_, signer| verify_signer(&signer.chain, None, trust, now).is_ok());
         }
         let mut changed = known.len() != before.len();
+        // 2. Verify and add the offers, except chains that are known or were refused recently.
         for (publisher, chain) in offers {
             if known.values().any(|signer| signer.chain == chain) {
                 continue;
@@ -209,7 +213,7 @@ impl Signers {
                 Ok(_) => p2p_types::warn!(limit = MAX_SIGNERS, "too many token signers; one is left out"),
                 Err(reason) => {
                     let is_first_refusal = verification.record_refusal(offer_id, now);
-                    // Every key expires, a moment before its coordinator stops publishing it.
+                    // Expiry is not logged: every key expires a moment before its coordinator stops publishing it.
                     let has_expired = leaf_of(&chain).is_some_and(|leaf| now > leaf.not_after);
                     if is_first_refusal && !has_expired {
                         let publisher = publisher.map_or("the disk or a member", NodeId::as_str);
@@ -240,6 +244,7 @@ fn should_publish(own: &NodeId, signer: &Signer, view: &View) -> bool {
     {
         return false;
     }
+    // Members are ordered by name, so the first publisher has the lowest name.
     for (node, member) in view.members.iter() {
         if member.may_serve() && is_among(&member.records.node.orphaned_signers, signer) {
             return node == own;

@@ -216,16 +216,19 @@ impl Verifier {
         let claims = Claims::read(json)?;
         let required =
             |claim: Option<Cow<'_, str>>, name| claim.map(Cow::into_owned).ok_or(TokenRefusal::Missing(name));
+        // 1. The token names the coordinator whose key has signed it, and that coordinator's cluster.
         if required(claims.iss, "iss")? != signer.issuer.to_string() {
             return Err(TokenRefusal::Issuer);
         }
         if required(claims.aud, "aud")? != signer.issuer.cluster.as_str() {
             return Err(TokenRefusal::Audience);
         }
+        // 2. The other required claims are present.
         let expires_at = claims.exp.ok_or(TokenRefusal::Missing("exp"))?;
         let issued_at = claims.iat.ok_or(TokenRefusal::Missing("iat"))?;
         let (subject, jti) = (required(claims.sub, "sub")?, required(claims.jti, "jti")?);
         let scope = required(claims.scope, "scope")?;
+        // 3. The token is valid now, with allowances for clocks that differ.
         if expires_at <= issued_at {
             return Err(TokenRefusal::Malformed("it expires before it was issued"));
         }
@@ -236,6 +239,7 @@ impl Verifier {
         if not_before > now.saturating_add(LEEWAY) || issued_at > now.saturating_add(MAX_ISSUED_AHEAD) {
             return Err(TokenRefusal::NotYetValid);
         }
+        // 4. The remaining claims are well-formed.
         let holder = parse_holder(&subject, &jti)?;
         let header = HeaderValue::from_str(holder.subject.as_str())
             .map_err(|_| TokenRefusal::Malformed("its subject cannot be sent as a header"))?;

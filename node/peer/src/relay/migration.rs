@@ -25,7 +25,8 @@ impl Migration {
         leave_departed_relays(slots, releases, view, own);
     }
 
-    /// Dials anew where a nearer relay has appeared. Only once, since that relay may be out of reach from here.
+    /// Dials anew where a nearer relay has appeared. Each member is dialled anew only once, since that relay may be out of reach
+    /// from here.
     fn leave_remote_relays(&self, slots: &SlotTable, view: &View, own: &NodeId) {
         let mut redialled = lock(&self.redialled);
         redialled.retain(|node| relay::lists_near(view, own, node));
@@ -76,10 +77,11 @@ fn action_for(releases: &Releases, view: &View, own: &NodeId, slot: &PeerSlot) -
     };
     let via = connection.via().expect("it was chosen for its relay");
     let relay = view.members.get(via);
+    // 1. The relay still serves.
     if via == own || relay.is_some_and(|relay| relay.may_serve()) {
         return MigrationAction::Keep;
     }
-    // The last requests of a relay that has left may need the TCP connections through it.
+    // 2. The relay has left, but its last requests may still need the TCP connections through it.
     let key = &slot.connector().key;
     if matches!(key.class, Class::Tcp(_))
         && let Some(time_left) = releases.tunnel_time_left(view, own, via, key.node())
@@ -87,16 +89,17 @@ fn action_for(releases: &Releases, view: &View, own: &NodeId, slot: &PeerSlot) -
     {
         return MigrationAction::Keep;
     }
+    // 3. The relay leaves in an orderly way, so calls in flight may finish.
     let is_leaving = relay.is_some_and(|relay| relay.records.node.leaving && !relay.evicted);
     if is_leaving {
         return MigrationAction::Retire;
     }
-    // The relay is gone, but may be back soon. TCP streams cannot be repeated, so they wait for that. If the relay stays away,
-    // they end with the leg.
+    // 4. The relay is gone, but may be back soon. TCP streams cannot be repeated, so they wait for its return. If the relay stays
+    // away, they end with the leg.
     if has_tcp_streams {
         return MigrationAction::Keep;
     }
-    // Calls that cannot be repeated guard their connection against being closed.
+    // 5. Calls that cannot be repeated wait, too: they guard their connection against being closed. Other calls end now.
     if connection.liveness().is_guarded() {
         return MigrationAction::Retire;
     }

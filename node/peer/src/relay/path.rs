@@ -6,6 +6,15 @@
 //!
 //! A *leg* is the connection between a relay and one end of a tunnel. A *background* dial is for gossip, and no call waits for
 //! it.
+//!
+//! When each side of a race starts, unless the direct path fails earlier:
+//!
+//! | dial | direct path | relays |
+//! |---|---|---|
+//! | on a detour | after `HEAD_START` | at once |
+//! | for a call | at once | after `HEAD_START`, plus `HANDSHAKE_HEAD_START` if TCP has connected |
+//! | background, TCP has not connected | at once | after `HEAD_START`, if the dial seeks a relay |
+//! | background, TCP has connected | at once | one relay, after `DIAL_TIMEOUT` |
 
 use super::{
     Data, TUNNEL_TO, Tunnel,
@@ -252,7 +261,9 @@ impl PathFinder {
         let mut path = DirectPath::default();
         loop {
             sleep(DirectPath::PROBE_DELAY).await;
-            if !self.slots.has_relayed_connection(peer_address) && !self.awaits_relay(peer_address) {
+            if !self.slots.has_relayed_connection(peer_address)
+                && !self.is_awaiting_relay_restart(peer_address)
+            {
                 // The next dial finds out which path works.
                 return;
             }
@@ -269,7 +280,7 @@ impl PathFinder {
     }
 
     /// Whether the member at `peer_address` needs a relay, and may lack a relay only because it or a relay is restarting.
-    fn awaits_relay(&self, (node, address): &PeerAddress) -> bool {
+    fn is_awaiting_relay_restart(&self, (node, address): &PeerAddress) -> bool {
         let view = self.cluster.view.borrow().clone();
         let is_outbound_only = *address == OUTBOUND_ONLY;
         let needs_relay = is_outbound_only || self.is_detoured(node);
@@ -289,6 +300,7 @@ impl PathFinder {
             // A dial may have failed just before the record of the new process named its relay.
             return true;
         }
+        // If any of the relays is not restarting, the dial has failed for another cause, and waiting would not help.
         relays.iter().all(is_restarting)
     }
 
@@ -302,7 +314,7 @@ impl PathFinder {
         let mut waiting_guard = None;
         loop {
             match get().await {
-                Err(error) if self.awaits_relay(peer_address) => {
+                Err(error) if self.is_awaiting_relay_restart(peer_address) => {
                     let failing_since = first_failure.get_or_insert_with(tokio::time::Instant::now);
                     if failing_since.elapsed() >= MemberView::RESTART_TIMEOUT_MAX {
                         return Err(error);
@@ -347,7 +359,7 @@ impl Race<'_> {
                 Err(error) => self.fall_back_to_relays(error).await?,
             },
             Ok(connection) = self.relayed() => connection,
-            // The long timeout of a background dial is only for a slow handshake.
+            // A background dial has a long timeout, to allow for a slow handshake. If not even TCP connects, it ends earlier.
             () = self.dial.tcp_timed_out(), if self.background.is_some() => {
                 return Err(DialError::Timeout { address: self.dial.address() });
             }
@@ -358,7 +370,7 @@ impl Race<'_> {
         Ok(relayed)
     }
 
-    /// The direct side of the race. A path that has failed before, or has just fallen silent, must prove itself.
+    /// The direct side of the race. A path that has failed before, or has just fallen silent, must pass a large message first.
     async fn direct(&self) -> Result<PeerConnection, DialError> {
         let delay = if self.is_detoured { HEAD_START } else { Duration::ZERO };
         let replaces_silent = self.background.is_some_and(|options| options.replaces_silent);
@@ -541,7 +553,9 @@ impl Dial<'_> {
     async fn relayed_across_restarts(&self, choice: RelayChoice) -> Result<PeerConnection, DialError> {
         loop {
             match self.relayed(choice).await {
-                Err(_) if self.finder.awaits_relay(self.peer_address) => sleep(RELAY_RETRY_DELAY).await,
+                Err(_) if self.finder.is_awaiting_relay_restart(self.peer_address) => {
+                    sleep(RELAY_RETRY_DELAY).await
+                }
                 result => return result,
             }
         }

@@ -1,4 +1,8 @@
 //! The caller's side: sends requests as frames, and turns frames into responses.
+//!
+//! A response arrives in one or more *parts*. The provider may send only as many bytes as it has *credit* for, and the caller
+//! *grants* more credit as the response is read. A call that exceeds a limit of the stream (an `Excess`) has not failed: it is
+//! sent as an HTTP/2 request of its own instead.
 
 use super::{
     calls::{CALLS_MAX, Grants, HEADERS_MAX},
@@ -157,12 +161,14 @@ fn send(
     Packed { call, token, head_size }: &Packed,
 ) -> Result<(InFlight, oneshot::Receiver<Reply>), Excess> {
     let outbound = &shared.outbound;
+    // 1. The limits of a single request.
     if call.body.len() > REQUEST_MAX {
         return Err(Excess::Body);
     }
     if *head_size > HEADERS_MAX {
         return Err(Excess::Headers);
     }
+    // 2. The capacity of the stream: a slot for the call, and space in the queue. An early return releases both.
     let slot = outbound.call_slots.clone().try_acquire_owned().map_err(|_| Excess::Calls)?;
     let token_size = token.as_ref().map_or(0, HeaderValue::len);
     let size = frame::queued_size(call.headers.len() + token_size + call.body.len());
@@ -170,6 +176,7 @@ fn send(
         outbound.queue_capacity().clone().try_acquire_many_owned(size).map_err(|_| Excess::Bytes)?;
     let (waiter, reply) = oneshot::channel();
     let mut state = outbound.lock_state();
+    // 3. The state of the stream: it is still open, and the method is not known for large responses, which would delay others.
     if state.closed {
         return Err(Excess::Closing);
     }
@@ -255,8 +262,11 @@ impl Remainder {
 pub struct ResponseBody {
     data: Option<Bytes>,
     trailers: Option<HeaderMap>,
+    /// Whether no further part will be loaded. `data` and `trailers` may still wait to be read.
     ended: bool,
+    /// `None` for a response of a single part.
     rest: Option<Box<Remainder>>,
+    /// The call, until its last part is loaded or it is abandoned.
     in_flight: Option<InFlight>,
 }
 
@@ -298,7 +308,7 @@ impl ResponseBody {
         let outbound = &shared.outbound;
         let granted = rest.grants.grant(wanted.min(rest.loan.limit()));
         rest.loan.set(rest.grants.extra());
-        // A response that needs a grant is treated as large.
+        // A response that needs a grant is treated as large, so later calls of its method avoid the stream for a while.
         if let Some(path) = rest.path.take() {
             outbound.lock_state().record_large_response(&path);
         }

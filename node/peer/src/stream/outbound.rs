@@ -61,6 +61,7 @@ impl OutboundState {
     /// Keeps the calls of the method at `path` off the stream for [`LARGE_FOR`]. Large responses are better off on HTTP/2 streams
     /// of their own, whose windows follow the link. Here they would also delay the small responses that queue behind them.
     pub(super) fn record_large_response(&mut self, path: &[u8]) {
+        // A full table is cleared. A forgotten method is recorded again with its next large response.
         if self.large_response_times.len() >= LARGE_MAX {
             self.large_response_times.clear();
         }

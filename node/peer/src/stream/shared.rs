@@ -1,4 +1,13 @@
 //! The state of one stream: its calls, its queue, and its end.
+//!
+//! A stream closes in three steps, each with a flag that is never cleared:
+//!
+//! 1. `closing`: this side has sent its closing frame. It makes no more calls, and refuses the peer's.
+//! 2. `peer_closed`: the peer's closing frame has arrived. If the peer closes first, step 1 follows at once, and this side's
+//!    closing frame is the acknowledgement.
+//! 3. `has_ended`: both flags are set and no call is in flight, so this side has ended its half of the stream.
+//!
+//! A stream that fails sets `closing` and `has_ended` at once, without waiting for the peer or for calls.
 
 use super::{
     IsUnary, Service, StreamMetrics,

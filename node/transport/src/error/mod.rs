@@ -169,12 +169,16 @@ impl Fault {
     /// The header that lets other nodes classify a response with `code`, if the code is not enough.
     fn mark_header(&self, code: Code) -> Option<HeaderName> {
         let row = self.reason.row();
+        // Another provider may take the call.
         if row.retry == Retry::Elsewhere && row.source != FaultSource::Caller {
             return Some(UNPROCESSED);
         }
+        // The provider's connection broke, and no planned work was the cause.
         if self.reason == Reason::ProviderLost && !self.has_metadata(PLANNED) {
             return Some(LOST);
         }
+        // The request is at fault, although its code alone would be counted as a failure. An oversized response is no fault of
+        // the request.
         if row.source == FaultSource::Caller
             && CallOutcome::of_status(code).class().failed
             && !self.has_metadata(OVERSIZED)

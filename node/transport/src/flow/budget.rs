@@ -124,7 +124,7 @@ impl Budget {
             self.window_limit.store(limit, Relaxed);
             lock(&self.connections).values().for_each(Waker::wake_by_ref);
         } else if limit > before {
-            // The limit rises only with a margin, so that it does not flap.
+            // A higher limit is computed as if a 32nd more were buffered, so that it does not flap around a threshold.
             self.window_limit.fetch_max(window_limit(size, buffered + buffered / 32), Relaxed);
         }
     }

@@ -156,7 +156,7 @@ impl Meter {
     fn count_data(&mut self, length: usize) {
         let Some(stream) = self.data_stream else { return };
         self.arrivals.data += length as u64;
-        // h2 hands out only whole frames.
+        // h2 hands out only whole frames, so the stream has nothing to charge before the frame is complete.
         if self.payload_left == 0 && self.uncharged_streams.last() != Some(&stream) {
             self.uncharged_streams.push(stream);
         }
@@ -211,6 +211,7 @@ impl ReadHook for Metered {
             // h2 gets these bytes from `deliver` instead.
             buffer.set_filled(before);
         }
+        // Publishes what the meter has seen: a new limit of headers, reset streams, and GOAWAY.
         if let Some(limit) = meter.header_limit.take() {
             self.0.header_limit.store(limit as usize, Relaxed);
         }

@@ -4,6 +4,15 @@
 //! the data that its stalled streams have buffered, plus capacity for the other streams. So a stalled stream never blocks
 //! another.
 //!
+//! HTTP/2 pings serve three purposes, and h2 allows one ping at a time:
+//!
+//! - A *sample* measures the link, by the time and the data between a ping and its pong. Every ping starts a sample.
+//! - A *keep-alive* ping is due at `next_ping`. It sets `ping_deadline`, unless a deadline is set already.
+//! - A ping that a [`Pinger`] requests is sent at once, and may bring `ping_deadline` closer.
+//!
+//! Any byte that arrives clears `ping_deadline`. If the deadline passes instead, the other side has *vanished*, and the
+//! connection ends.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | what a connection's task does after each poll of h2: count, ping, resize |
@@ -91,6 +100,7 @@ pub(crate) struct Shared {
     pub(crate) ended: AtomicBool,
     /// The timeout of the ping that a [`Pinger`] has requested, in milliseconds, or [`NO_PING`]. The pinger wakes the `task`.
     ping_timeout_ms: AtomicU32,
+    /// Set by [`Pinger::tolerate_outages`]. The task then switches to `KeepAlive::OUTAGE_TOLERANT`.
     tolerates_outages: AtomicBool,
     task: OnceLock<Waker>,
 }
@@ -186,11 +196,14 @@ pub struct FlowControl {
     stream_window: u32,
     connection_window: u32,
     settings_state: SettingsState,
+    /// Whether the first poll has registered the task's waker.
     is_subscribed: bool,
     pings: Option<PingPong>,
+    /// The settings, and one timer that serves both `next_ping` and `ping_deadline`.
     keep_alive: Option<(KeepAlive, Pin<Box<Sleep>>)>,
+    /// When the next keep-alive ping is due.
     next_ping: Instant,
-    /// Set while nothing has arrived since a ping.
+    /// When the other side is taken to have vanished. Set while nothing has arrived since a keep-alive or requested ping.
     ping_deadline: Option<Instant>,
 }
 
@@ -292,7 +305,8 @@ impl FlowControl {
         if arrivals.acknowledged {
             self.record_acknowledgement();
         }
-        if self.record_traffic(arrivals.data) {
+        let needs_sample = self.record_traffic(arrivals.data);
+        if needs_sample {
             self.ping();
         }
         if arrivals.any {
@@ -302,7 +316,7 @@ impl FlowControl {
             return Poll::Ready(());
         }
         self.receive_pong(context);
-        // A sender that does not acknowledge a smaller window gets no larger one for the connection, either.
+        // A sender that does not acknowledge a smaller window gets no larger connection window, either.
         if self.settings_state == SettingsState::Acknowledged {
             self.resize(context, http2);
         }
@@ -401,7 +415,7 @@ impl FlowControl {
         let limit = self.shared.budget.window_limit().min(self.queue_limit());
         let window = self.peak_window.unwrap_or(self.estimator.window()).min(limit);
         if window != self.stream_window && http2.set_stream_window(window).is_ok() {
-            // Data under the former window may be on its way, so a smaller one waits for the real ACK.
+            // Data under the former window may be on its way, so only a larger window applies before the other side's ACK.
             if window > self.stream_window {
                 lock(&self.shared.reader).early_ack.begin();
             }
@@ -410,6 +424,7 @@ impl FlowControl {
             // h2 sends the settings when it is polled again.
             context.waker().wake_by_ref();
         }
+        // The connection's window grows by the buffered data, so that stalled streams take nothing from the other streams.
         let window = self.shared.buffered.load(Relaxed) + connection_window(self.stream_window) as usize;
         let window = u32::try_from(window.min(HTTP2_WINDOW_MAX)).expect("below 2^31");
         if window != self.connection_window {
@@ -431,7 +446,7 @@ impl FlowControl {
         }
     }
 
-    /// Sends the ping that a [`Pinger`] has requested, if any, and moves the deadline for a response forward.
+    /// Sends the ping that a [`Pinger`] has requested, if any, and sets its deadline unless an earlier deadline is set.
     fn send_requested_ping(&mut self) {
         if self.shared.ping_timeout_ms.load(Relaxed) != NO_PING
             && let Some((_, timer)) = &mut self.keep_alive
@@ -455,9 +470,11 @@ impl FlowControl {
             && timer.as_mut().poll(context).is_ready()
         {
             let now = Instant::now();
+            // 1. The deadline of an earlier ping.
             if self.ping_deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(());
             }
+            // 2. The next keep-alive ping. It does not postpone the deadline of a ping that is still without a response.
             if self.shared.tolerates_outages.load(Relaxed) {
                 *keep_alive = KeepAlive::OUTAGE_TOLERANT;
             }
@@ -466,6 +483,7 @@ impl FlowControl {
                 self.next_ping = now + keep_alive.interval;
                 self.ping_deadline.get_or_insert(now + keep_alive.timeout);
             }
+            // 3. The timer is set to the earlier of both times. The loop polls it again, which registers the waker.
             let wake_at = match self.ping_deadline {
                 Some(deadline) => deadline.min(self.next_ping),
                 None => self.next_ping,

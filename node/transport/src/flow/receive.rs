@@ -76,7 +76,7 @@ impl Inbox {
         while let Some(data) = ready!(self.poll_data(context)?) {
             // Passing empty frames on would make the next node close its connection at the 101st empty frame without END_STREAM.
             if !data.is_empty() {
-                // Fails only if the stream has ended.
+                // The error is ignored: it means that the stream has ended, and needs no more window.
                 self.stream.flow_control().release_capacity(data.len()).ok();
                 self.set_buffered(self.charge.bytes().saturating_sub(data.len()), connection);
                 return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -127,7 +127,7 @@ impl RecvBody {
             Poll::Ready(_) | Poll::Pending => None,
         };
         if let Some(data) = &first {
-            // Fails only if the stream has ended.
+            // The error is ignored: it means that the stream has ended, and needs no more window.
             stream.flow_control().release_capacity(data.len()).ok();
         }
         if let Poll::Ready(Ok(trailers)) = stream.poll_trailers(no_wait) {

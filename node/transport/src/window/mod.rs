@@ -141,7 +141,8 @@ impl WindowEstimator {
             self.window = WINDOW_BASE;
             self.is_guess = false;
         } else if is_long && is_loaded && self.window < WINDOW_LONG_LINK {
-            // The route may have become longer, which the shortest round trip shows only when it expires.
+            // The route may have become longer. `round_trip` keeps the old, short time until it expires, so the window for a long
+            // link is guessed meanwhile.
             self.window = WINDOW_LONG_LINK;
             self.is_guess = true;
         }

@@ -148,7 +148,8 @@ impl QueueLimit {
             {
                 LimitState::Probing(sample)
             }
-            // The limit rises only by more than a quarter, and falls only after a probe.
+            // The limit follows a fitting window that exceeds it by more than a quarter. A smaller fitting window changes nothing
+            // here, because only a probe may lower the limit.
             LimitState::Limited { window, probed_at } if fitting - fitting / 5 > window => {
                 LimitState::Limited { window: fitting, probed_at }
             }
