@@ -12,18 +12,21 @@ fn main() {
     let rustc = env::var("RUSTC").unwrap_or_else(|_| "rustc".to_owned());
     facts.extend(output(&rustc, &["--version"]).map(|rustc| format!("built   {rustc}")));
     facts.extend(env::var("TARGET").ok().map(|target| format!("target  {target}")));
-    // Lines of an environment variable cannot be passed on as they are.
+    // Cargo reads one instruction per line, so the value cannot contain newlines. `long_version` in src/cli.rs turns each `|`
+    // into a newline.
     println!("cargo:rustc-env=P2PCTL_BUILD={}", facts.join("|"));
 }
 
-/// The commit of the repository that this package lies in.
+/// The commit of the project's own repository; `None` if the source is not a git checkout.
 fn commit() -> Option<String> {
-    // A repository around an unpacked tarball is another one.
+    // Git searches all parent directories. For a tarball that was unpacked inside an unrelated repository, it would report that
+    // repository's commit, so `.git` must be in the workspace's root.
     let root = Path::new("..");
     if !root.join(".git").exists() {
         return None;
     }
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
+    // Run again when the commit changes: a checkout rewrites `HEAD`, and a new commit appends to `logs/HEAD`.
     for path in ["HEAD", "logs/HEAD"] {
         if let Some(path) = git(&["rev-parse", "--git-path", path]).filter(|path| Path::new(path).exists()) {
             println!("cargo:rerun-if-changed={path}");

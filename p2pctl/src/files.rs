@@ -83,7 +83,7 @@ pub(crate) fn rewrite_system_file(target: &Path, before: &[u8], content: &[u8]) 
         if let Ok(length) = getxattr(target, SELINUX_LABEL, &mut label[..]) {
             setxattr(temporary, SELINUX_LABEL, &label[..length], XattrFlags::empty())?;
         }
-        // Other programs take no lock, and syncing the temporary file has given them time.
+        // Other programs take no lock, and may have changed the file while the temporary file was synced.
         if fs::read(target)? != before {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "another program is changing it"));
         }
@@ -115,7 +115,7 @@ fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
     let mut acl = vec![0; ACL_MAX];
     match getxattr(from, ACL, &mut acl[..]) {
         Ok(length) => fsetxattr(to, ACL, &acl[..length], XattrFlags::empty())?,
-        // The new file may have inherited a list from its directory.
+        // The original has no ACL, so remove any ACL that the new file has inherited from its directory.
         Err(_no_acl) => fremovexattr(to, ACL).unwrap_or_default(),
     }
     Ok(())

@@ -167,6 +167,7 @@ pub(crate) fn complete(global: &mut GlobalOptions, authenticates_with_token: boo
         Some(name) => Some(contexts.find(name)?),
         None => contexts.current()?,
     };
+    // Without a context, only this host's socket can stand in for the missing settings.
     let Some(context) = context else {
         fall_back_to_socket(global, authenticates_with_token, SOCKET);
         return Ok(());
@@ -191,7 +192,7 @@ pub(crate) fn complete(global: &mut GlobalOptions, authenticates_with_token: boo
         global.set_endpoints(parse(endpoint)?, others);
         global.endpoint_context = Some(context.name.clone());
     }
-    // With another CA or other credentials, the context's credentials do not apply.
+    // The context's credentials are used only if the caller has given neither credentials nor a CA of their own.
     let has_credentials =
         global.cert.is_some() || global.key.is_some() || (authenticates_with_token && global.token.is_some());
     global.selected_context = Some(context.clone());
@@ -220,7 +221,7 @@ fn fall_back_to_socket(global: &mut GlobalOptions, authenticates_with_token: boo
 }
 
 /// The message for a user who may not open the socket of this host's node.
-pub(crate) fn socket_denied() -> Option<String> {
+pub(crate) fn socket_denied_message() -> Option<String> {
     let error = std::os::unix::net::UnixStream::connect(SOCKET).err()?;
     if error.kind() != io::ErrorKind::PermissionDenied {
         return None;

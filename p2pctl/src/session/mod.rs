@@ -1,4 +1,13 @@
 //! Connects to a node as the global flags say, and turns errors into advice.
+//!
+//! Two mechanisms are shared by the ways to connect:
+//!
+//! - **Withheld tokens.** A stolen worker could use a token that it sees. So a connection for an ID token, or for an access token
+//!   that may write, requires the coordinator role in the node's certificate (`ConnectOptions::role`). At any other node the TLS
+//!   handshake fails before the token is sent, and `explain_withheld_token` finds out why. `restricted_for_token` has the one
+//!   exception, a deploy over the host's socket.
+//! - **Referrals.** A node that is no coordinator refuses a request that only coordinators serve, and its error names the
+//!   coordinators. The `at_coordinator` methods follow one such referral.
 
 use crate::{
     cli::GlobalOptions,
@@ -98,16 +107,20 @@ impl<'a> Session<'a> {
         if options.endpoint.is_plain() {
             return Err(id_token_not_sent(&options.endpoint));
         }
-        self.connect_or(&options, id_token_not_sent).await
+        self.connect_or_explain(&options, id_token_not_sent).await
     }
 
-    /// Connects with `options`, which may require a coordinator for the access token's sake.
+    /// Connects with `options`, which require a coordinator if the access token may write.
     async fn connect_as(&self, options: &ConnectOptions) -> Result<Connection, Failure> {
-        self.connect_or(options, not_sent).await
+        self.connect_or_explain(options, access_token_not_sent).await
     }
 
     /// Connects with `options`. If they require a coordinator, a TLS failure is explained by [`Self::explain_withheld_token`].
-    async fn connect_or(&self, options: &ConnectOptions, not_sent: NotSent) -> Result<Connection, Failure> {
+    async fn connect_or_explain(
+        &self,
+        options: &ConnectOptions,
+        not_sent: NotSent,
+    ) -> Result<Connection, Failure> {
         match self.dial(options).await {
             Err(error @ ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
                 Err(self.explain_withheld_token(options, &error, not_sent).await)
@@ -238,16 +251,19 @@ impl<'a> Session<'a> {
         output: &Output,
         action: impl AsyncFn(&Connection) -> Result<T, CallError>,
     ) -> Result<T, Failure> {
+        // 1. Try the session's node. `error` is its refusal, which may name coordinators.
         let error = match self.dial(&options).await {
             Ok(connection) => match with_progress(WAITING, action(&connection)).await {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             },
+            // The node may lack the coordinator role. It must not see this token, so it cannot be asked for a referral.
             Err(error @ ConnectError::Tls { refused_by_node: false, .. })
                 if options.token.as_ref().is_some_and(Token::may_write) =>
             {
-                return Err(self.explain_withheld_token(&options, &error, not_sent).await);
+                return Err(self.explain_withheld_token(&options, &error, access_token_not_sent).await);
             }
+            // The node may lack the coordinator role, but no token is at risk, so the node is asked for a referral.
             Err(error @ ConnectError::Tls { refused_by_node: false, .. }) if options.role.is_some() => {
                 if !options.others.is_empty() {
                     output.note(&error.to_string());
@@ -256,13 +272,14 @@ impl<'a> Session<'a> {
             }
             Err(error) => return Err(self.connect_failure(&error)),
         };
-        // The rights of a caller at a worker's socket end at this host.
+        // 2. A caller that only a worker's socket identifies has no rights on other hosts, so it cannot follow the referral.
         if options.endpoint.socket().is_some() && options.ca_pem.is_none() && !error.coordinators().is_empty()
         {
             return Err(self
                 .call_failure(&error)
                 .hint("Run this command on a coordinator's host: one of those that are named"));
         }
+        // 3. Follow the referral, if there is one.
         let reason = error.to_string();
         let mut coordinators = error.coordinators();
         // A node must not lead a caller away from TLS, without which no role is proven.
@@ -270,7 +287,7 @@ impl<'a> Session<'a> {
         coordinators.truncate(COORDINATORS_TRIED);
         if let Some((first, others)) = coordinators.split_first() {
             let list: Vec<String> = coordinators.iter().map(ToString::to_string).collect();
-            // The message ends with the coordinators to contact, which the note lists itself.
+            // The end of the node's message is cut off: it names the coordinators, which the note would then list twice.
             let reason = reason.split("; ask ").next().unwrap_or_default();
             output.note(&format!("{reason}; trying {}", list.join(", ")));
             let referred = ConnectOptions {
@@ -431,7 +448,7 @@ impl<'a> Session<'a> {
             if self.global.endpoint_given() { None } else { crate::commands::host::stopped_node_message() }
         };
         match error {
-            ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_context.is_none() && let Some(advice) = crate::context::socket_denied() => Failure::usage(advice),
+            ConnectError::NoCa if !self.global.endpoint_given() && self.global.endpoint_context.is_none() && let Some(advice) = crate::context::socket_denied_message() => Failure::usage(advice),
             ConnectError::NoCa if let Some(reason) = stop_reason() => Failure::usage(reason),
             ConnectError::Unreachable { .. } if let Some(reason) = stop_reason() => Failure::unreachable(format!("{message}; {reason}")),
             ConnectError::NoCa if crate::commands::certs::generate::awaits_admin() => {
@@ -505,6 +522,7 @@ impl<'a> Session<'a> {
             ErrorKind::Unauthenticated if self.has_sent_token() => Failure::unauthenticated(message)
                 .hint("`p2pctl token inspect` shows your token's claims and why a node refuses it"),
             ErrorKind::Denied if self.has_sent_token() => Failure::denied(message),
+            // The verb accepts a token (it has looked for one), but the caller has given neither a token nor a certificate.
             ErrorKind::Unauthenticated if self.global.cert.is_none() && self.token.get().is_some() => {
                 Failure::unauthenticated(message)
                     .hint(TOKEN_ADVICE)
@@ -529,7 +547,7 @@ impl<'a> Session<'a> {
             }
             ErrorKind::DeadlineExceeded => Failure::timed_out(message).hint("Use --timeout to wait longer"),
             ErrorKind::Other => {
-                // The node refuses a value that comes from the command line.
+                // An invalid argument is a value from the command line, so it is a usage error.
                 let is_usage = status.code() == tonic::Code::InvalidArgument;
                 let mut failure = if is_usage { Failure::usage(message) } else { Failure::other(message) };
                 failure.code = crate::error::code_label(status.code());
@@ -569,7 +587,7 @@ fn restricted_for_token(options: ConnectOptions, token: Option<&Token>) -> Resul
     let is_local_deploy =
         options.endpoint.socket().is_some() && scope.rights().all(|right| right != Right::Policy);
     if options.endpoint.is_plain() && !is_local_deploy {
-        Err(not_sent(&options.endpoint))
+        Err(access_token_not_sent(&options.endpoint))
     } else {
         Ok(coordinators_only(options))
     }
@@ -585,7 +603,7 @@ fn id_token_not_sent(endpoint: &Endpoint) -> Failure {
     .hint("Pass the first coordinator's --endpoint HOST:PORT, and --ca FILE")
 }
 
-fn not_sent(endpoint: &Endpoint) -> Failure {
+fn access_token_not_sent(endpoint: &Endpoint) -> Failure {
     Failure::denied(format!(
         "your token may change the cluster, so it was not sent to {endpoint}, which has not shown a coordinator's certificate"
     ))

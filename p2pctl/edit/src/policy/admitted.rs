@@ -1,4 +1,8 @@
 //! Who may call what, as a node's authorization decides it.
+//!
+//! A rule lists kinds of callers, but the policy decides for one caller at a time. So each question is answered by running the
+//! policy on a *typical* caller: a made-up sample of the kind, such as a worker for `node`. A *part* of some methods is a glob
+//! within them that one rule decides.
 
 use super::{Draft, comma_separated, shell_argument, workload_entry};
 use p2p_policy::{Allow, Decision, NameGlob, Policy, Rule, Workload, as_caller};
@@ -87,7 +91,7 @@ impl Draft {
     /// Splits `methods` by the rules that decide them: first each glob within `methods` that has an earlier rule, and last
     /// `methods` itself, which stands for the rest.
     pub fn parts_of(&self, methods: &Methods) -> Vec<Methods> {
-        // A TCP service has only one method.
+        // A TCP service has only one method, so there is nothing to split.
         let is_tcp = methods.protocol == Some(Protocol::Tcp);
         let mut globs = if is_tcp { Vec::new() } else { self.index.narrower(&methods.glob) };
         globs.push(&methods.glob);

@@ -1,6 +1,6 @@
 //! The listeners of a workload's nodes.
 
-use super::{Draft, comma_separated, strings, workload::uncovered};
+use super::{Draft, comma_separated, strings, workload::globs_not_covered};
 use anyhow::{Context as _, Result, bail};
 use p2p_policy::{NameGlob, PolicyListener};
 use p2p_types::{NodeId, Protocol, advice::quoted, host_name, scope::MethodGlob};
@@ -28,7 +28,7 @@ impl Draft {
                 other.protocol.as_str()
             );
         }
-        let missing = uncovered(&desired.nodes, &self.policy.nodes_with(&desired));
+        let missing = globs_not_covered(&desired.nodes, &self.policy.nodes_with(&desired));
         if missing.is_empty() {
             return Ok(());
         }
@@ -59,7 +59,8 @@ impl Draft {
     /// Names each listener that the `previous_nodes` of `workload` have for one of its services, and that its new nodes lack.
     pub fn warn_of_missing_listeners(&mut self, workload: &NodeId, previous_nodes: &[NameGlob]) {
         let Some(declaration) = self.policy.workloads.get(workload.as_str()) else { return };
-        let added: Vec<_> = uncovered(&declaration.nodes, previous_nodes).into_iter().cloned().collect();
+        let added: Vec<_> =
+            globs_not_covered(&declaration.nodes, previous_nodes).into_iter().cloned().collect();
         let mut warnings = BTreeSet::new();
         for listener in &self.policy.listeners {
             if !listener.opens_on_any(previous_nodes) || !self.may_use(workload, listener) {
@@ -93,13 +94,15 @@ impl Draft {
             return true;
         }
         let Ok(all_methods) = format!("{}/*", listener.target()).parse::<MethodGlob>() else { return false };
-        self.granted(workload).iter().any(|glob| glob.covers(&all_methods) || all_methods.covers(glob))
+        self.granted_methods(workload)
+            .iter()
+            .any(|glob| glob.covers(&all_methods) || all_methods.covers(glob))
     }
 
     /// Whether a rule admits `workload` to all methods of `service`.
     fn is_granted_whole(&self, workload: &NodeId, service: &str) -> bool {
         let Ok(all_methods) = format!("{service}/*").parse() else { return false };
-        self.granted(workload).iter().any(|glob| glob.covers(&all_methods))
+        self.granted_methods(workload).iter().any(|glob| glob.covers(&all_methods))
     }
 }
 

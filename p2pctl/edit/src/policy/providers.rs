@@ -1,6 +1,6 @@
 //! The entry that says which nodes may provide a service.
 
-use super::{Draft, strings, workload::uncovered};
+use super::{Draft, strings, workload::globs_not_covered};
 use anyhow::Result;
 use p2p_config::policy::{parse, providers};
 use p2p_policy::NameGlob;
@@ -31,7 +31,7 @@ impl Draft {
         if !other_services.is_empty() {
             allowed_nodes.retain(|glob| glob.to_string() != "*");
         }
-        let missing: Vec<NameGlob> = uncovered(nodes, &allowed_nodes).into_iter().cloned().collect();
+        let missing: Vec<NameGlob> = globs_not_covered(nodes, &allowed_nodes).into_iter().cloned().collect();
         allowed_nodes.extend(missing);
         if allowed_nodes == entry.nodes {
             return Ok(());

@@ -30,6 +30,7 @@ impl Draft {
         methods: &MethodGlob,
     ) -> Result<()> {
         let name = &declaration.name;
+        // 1. The workload as it will be.
         let existing = self.policy.workloads.get(name.as_str()).cloned();
         let workload = match &existing {
             Some(existing) => self.updated(existing, declaration, interface)?,
@@ -44,12 +45,14 @@ impl Draft {
             !workload.nodes.is_empty(),
             "workload {name} is new; give its --nodes, and --user or --interface"
         );
+        // 2. Rules name a workload without its nodes, so the grant also applies on the nodes that the command does not name.
         if !declaration.nodes.is_empty() {
-            for node in uncovered(&workload.nodes, &declaration.nodes) {
+            for node in globs_not_covered(&workload.nodes, &declaration.nodes) {
                 self.warnings
                     .push(format!("this also applies to workload {name} on {node}; --replace removes that, with all its other access there"));
             }
         }
+        // 3. Only a new or changed declaration is checked and warned of.
         if let Some(existing) = &existing
             && existing.user == workload.user
             && existing.interface == workload.interface
@@ -62,8 +65,9 @@ impl Draft {
             self.warn_of_lost_rights(existing, &workload);
         }
         self.warn_of_new_callers(&workload, methods);
+        // 4. Write the declaration.
         let mut workloads = self.get("workloads")?;
-        // YAML reads a name such as 7 as a number.
+        // YAML reads a name such as 7 as a number, so the existing key is found by its text and reused.
         let key = workloads
             .as_mapping()
             .and_then(|mapping| mapping.keys().find(|key| display(key) == name.as_str()).cloned());
@@ -131,7 +135,7 @@ impl Draft {
         interface: Option<&InterfaceGlob>,
     ) -> Result<Workload> {
         let has_rights =
-            self.policy.default == DefaultAccess::Allow || !self.granted(&existing.name).is_empty();
+            self.policy.default == DefaultAccess::Allow || !self.granted_methods(&existing.name).is_empty();
         let replaces = declaration.replace || !has_rights;
         let user = declaration.user.clone().unwrap_or_else(|| existing.user.clone());
         ensure!(
@@ -157,13 +161,18 @@ impl Draft {
         let nodes = if replaces && !declaration.nodes.is_empty() {
             declaration.nodes.clone()
         } else {
-            existing.nodes.iter().chain(uncovered(&declaration.nodes, &existing.nodes)).cloned().collect()
+            existing
+                .nodes
+                .iter()
+                .chain(globs_not_covered(&declaration.nodes, &existing.nodes))
+                .cloned()
+                .collect()
         };
         Ok(Workload { name: existing.name.clone(), nodes, user, interface })
     }
 
     /// The methods whose rules admit the workload `name`, but not everybody.
-    pub(super) fn granted(&self, name: &NodeId) -> Vec<&MethodGlob> {
+    pub(super) fn granted_methods(&self, name: &NodeId) -> Vec<&MethodGlob> {
         let entries = [workload_entry(name), Allow::Authenticated];
         let rules = self.policy.access.entries().iter().zip(&self.methods);
         rules
@@ -175,7 +184,8 @@ impl Draft {
     /// Warns of the nodes, the user and the interface that the `existing` workload has and `updated` lacks, with the services
     /// that they lose.
     fn warn_of_lost_rights(&mut self, existing: &Workload, updated: &Workload) {
-        let mut services: Vec<String> = self.granted(&existing.name).into_iter().map(shell_argument).collect();
+        let mut services: Vec<String> =
+            self.granted_methods(&existing.name).into_iter().map(shell_argument).collect();
         if self.policy.default == DefaultAccess::Allow {
             services.push("every service without a rule".to_owned());
         }
@@ -208,7 +218,7 @@ impl Draft {
     /// effect of having no user, or root.
     fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
-        let others = self.granted(name).into_iter().filter(|glob| !methods.covers(glob));
+        let others = self.granted_methods(name).into_iter().filter(|glob| !methods.covers(glob));
         let gains = comma_separated(others);
         if !gains.is_empty() {
             self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
@@ -236,6 +246,6 @@ impl Draft {
 }
 
 /// The `globs` that no glob of `covering` covers.
-pub(super) fn uncovered<'a>(globs: &'a [NameGlob], covering: &[NameGlob]) -> Vec<&'a NameGlob> {
+pub(super) fn globs_not_covered<'a>(globs: &'a [NameGlob], covering: &[NameGlob]) -> Vec<&'a NameGlob> {
     globs.iter().filter(|glob| !covering.iter().any(|wider| wider.covers(glob))).collect()
 }

@@ -298,7 +298,7 @@ impl LayoutReader<'_> {
         last
     }
 
-    /// Parses a value with all its parts.
+    /// Parses a value with all its parts. The first event gives the value's form, and later events only move its end.
     fn node(&mut self) -> Result<ParsedValue, UnsupportedSyntax> {
         let mut node = ParsedValue { key: None, end: None, form: Form::Missing, anchors: Vec::new() };
         // The styles of the collections that have started and not ended yet.

@@ -100,6 +100,7 @@ pub fn edit(text: &str, key: &str, value: Option<&Value>) -> Result<Option<Splic
         (None, None) => return Err(EditError::Form),
     }
 
+    // Take the first candidate whose result parses to exactly the intended entries.
     let intended = intended(before, key, value);
     let splice = candidates
         .into_iter()

@@ -88,7 +88,8 @@ pub(super) fn splices(text: &str, entry: &EntryLayout, old: &Value, new: &Value)
         next_new = common.new + 1;
     }
 
-    // In a flow collection, neighbours may both take the comma between them.
+    // In a flow collection, the splices of two neighbours may both take the comma between them. Splices that overlap cannot be
+    // applied.
     if !splices.is_sorted_by(|splice, next| splice.range.end <= next.range.start) {
         return None;
     }

@@ -103,7 +103,7 @@ impl ListEdit<'_> {
 
     /// Fails if a drop-in has the listener at `address`, too, and so would keep it open.
     pub(crate) fn check_unshared(&self, address: std::net::SocketAddr) -> Result<(), Failure> {
-        // With a stand-in for the text of the file, only the listeners of the drop-ins remain.
+        // Load the configuration with a minimal text in place of the file's, so that each listener comes from a drop-in.
         let Ok(drop_ins) = Config::from_yaml_at("node_id: any", &self.file.path) else { return Ok(()) };
         let index = drop_ins.listeners.iter().position(|listener| listener.listen == address);
         let Some(file) = index.and_then(|index| drop_ins.drop_in_of(self.key, index)) else { return Ok(()) };

@@ -123,7 +123,7 @@ pub(super) async fn run(args: &SetArgs, session: &Session<'_>, output: &Output) 
 fn parse(name: &str, yaml: &str, file: &FileOption) -> Result<Edit<'static>, Failure> {
     let key = key(name)?;
     let value = raw::value_for(key.name, yaml).map_err(|errors| Failure::usage(errors.to_string()))?;
-    if let Some(comment) = comment(yaml) {
+    if let Some(comment) = first_comment(yaml) {
         let message = format!("{}: `#{comment}` is a comment in YAML and would be lost", key.name);
         let text = render::line(&Value::from(yaml), Quotes::Double);
         return Err(Failure::usage(message).hint(&format!("To include the #, pass {text}, quotes included")));
@@ -139,7 +139,7 @@ fn parse(name: &str, yaml: &str, file: &FileOption) -> Result<Edit<'static>, Fai
 }
 
 /// The first YAML comment in a value.
-fn comment(value: &str) -> Option<String> {
+fn first_comment(value: &str) -> Option<String> {
     let mut events = Parser::new_from_str(value).map_while(Result::ok);
     events.find_map(|(event, _)| {
         let Event::Comment { value: text, .. } = event else { return None };
@@ -160,7 +160,8 @@ pub(super) async fn change(
     if let Some(Ok(node_file)) = &file_of_node {
         check_same_file(&options.file, node_file, &session.endpoint(), "omit --reload")?;
     }
-    // Locked until the node has responded, so that no other edit builds on an edit that is rolled back.
+    // 1. Plan, check and write the edits. The file is locked until the node has responded, so that no other edit builds on an
+    // edit that is rolled back.
     let mut file = if options.dry_run { options.file.read() } else { options.file.read_to_change() }?;
     let PlannedChange { mut change, text } = plan(&file, edits)?;
     let mut may_start = true;
@@ -174,8 +175,8 @@ pub(super) async fn change(
         }
     }
     let previous = std::mem::replace(&mut file.text, text);
+    // 2. Reload the node, which is never a dry run: --reload conflicts with --dry-run.
     let mut failure = None;
-    // --reload conflicts with --dry-run.
     let is_dry_run = false;
     match file_of_node {
         Some(Ok(_)) => match reload::request(session, is_dry_run).await {
@@ -186,12 +187,13 @@ pub(super) async fn change(
         Some(Err(request_failure)) => failure = Some(request_failure),
         None => {}
     }
-    // A change that the node has refused is rolled back.
+    // 3. Roll back a change that the node has refused.
     if change.written && change.reload.as_ref().is_some_and(|result| !result.accepted()) {
         failure = file.replace(&previous).err();
         change.rolled_back = failure.is_none();
         change.written = !change.rolled_back;
     }
+    // 4. Report.
     output.object("ConfigChange", &change, |_| change.text(options.dry_run))?;
     if let Some(failure) = failure {
         if change.changed {

@@ -129,7 +129,7 @@ pub(crate) async fn run(args: &DoctorArgs, session: &Session<'_>, output: &Outpu
         }
         Err(failure) => return Err(failure),
     };
-    // No examined node may be on this host, so p2pctl itself checks whether other files hide the files of the package.
+    // The examined nodes may all be on other hosts, so p2pctl itself checks whether other files hide the package's files here.
     if !cluster.findings.iter().any(|finding| finding.check == "installation") {
         let hidden = p2p_node::diagnose::node::hidden_package();
         findings.extend(hidden.map(|finding| Finding { subject: "this host".to_owned(), ..finding }));
@@ -178,7 +178,7 @@ async fn examine_cluster(
 
     let survey = with_progress("asking every node", survey::survey(session, &entry, &nodes)).await?;
     if let Some(mut findings) = isolation_findings(&survey) {
-        // The entry may be cut off because it refuses all the others.
+        // The entry node may be cut off because it refuses all other nodes as too old, so findings about versions are kept.
         findings.extend(survey.findings.into_iter().filter(versions::is_about_too_old));
         findings.extend(versions::too_old(&nodes));
         return Ok(Examination::new(findings, vec![survey.entry], &nodes));
@@ -225,7 +225,7 @@ fn merge_findings_of_silent_nodes(findings: Vec<Finding>, examined: &[String]) -
         .collect();
     let mut merged: Vec<Finding> = Vec::new();
     for finding in findings {
-        // A member that is too old only seems silent, because it is refused.
+        // A member whose release is too old is refused, and so seems silent or absent. Only its age is reported.
         let is_about_absence = is_about_silence(&finding) || finding.check == "node_absent";
         if is_about_absence && too_old.contains(&finding.subject) {
             continue;

@@ -21,7 +21,8 @@ pub(super) struct NodeView<'a> {
 
 /// The finding if a node reaches none of its members.
 pub(super) fn cut_off(examined: &ExamineResponse) -> Option<Finding> {
-    // Members that all stay alive still reach this node, so it is their ports that are closed.
+    // Without legs, no connection is broken. If the members of all legs are alive, they still reach this node, so their ports
+    // are closed, and this node is not cut off.
     if examined.legs.iter().all(|leg| leg.state() == MemberState::Alive) {
         return None;
     }
@@ -65,7 +66,8 @@ pub(super) fn broken_connections(views: &[NodeView<'_>], coordinators: &[&str]) 
     for (member, legs) in legs_by_member {
         let reachability = Reachability::new(member, legs, views, coordinators);
         findings.extend(reachability.unreachable_finding());
-        // Where some nodes find no relay, the others may have a relay only over an old connection. The finding above names them.
+        // Relays are not reported separately if some nodes find none: the relays of the other nodes may work only over old
+        // connections, and the finding above names those nodes already.
         if reachability.silent.is_empty() {
             findings.extend(reachability.relayed_finding());
         }
@@ -172,6 +174,8 @@ impl<'a> Reachability<'a> {
         let member = self.member;
         let reporters = reporter_names(&self.silent);
         let is_reached_by_none = self.reached_by.is_empty();
+        // The causes in order: the port accepts connections (two cases), the node is down, it has no known address, no node
+        // reaches its address (a coordinator, or another member), and last, only some nodes fail to reach it.
         if leg.stalls {
             format!(
                 "its port is open; restart it if it hangs, and otherwise lower the MTU of {reporters}, or let the router between \

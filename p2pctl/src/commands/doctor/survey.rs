@@ -172,7 +172,8 @@ async fn examine_through_entry(
     options: &ConnectOptions,
     node: &NodeInfo,
 ) -> Result<NodeResponse, ExamineError> {
-    // The node could verify only a token: an admin's request is never forwarded.
+    // Forwarding needs a token, which the target node can verify itself. A request with an admin's certificate is never
+    // forwarded.
     if options.token.is_none() {
         return Err(ExamineError::BehindNat);
     }

@@ -87,7 +87,7 @@ impl Coordinator {
             ErrorKind::DeadlineExceeded => {
                 Failure::timed_out(error.to_string()).hint("The join token can still be used; try again")
             }
-            // The coordinator's message names configuration keys.
+            // The coordinator's message names configuration keys, so the hint names the flags that set them.
             ErrorKind::NotFound | ErrorKind::Other => Failure::other(message)
                 .hint("node_id is set with --node, and advertise_addresses with --advertise"),
         }
@@ -121,7 +121,7 @@ pub(super) async fn members(
     let mut options = ConnectOptions::new(endpoint);
     options.timeout = step_timeout;
     options.role = Some(Role::Coordinator);
-    // As between nodes, because the coordinator's certificate may lack the token's address.
+    // Verify the coordinator as nodes verify each other, because its certificate may lack the address in the join token.
     options.tls = Some(identity.peer_client_config());
     let listed = async { crate::session::connect(&options).await?.list_nodes().await };
     match listed.await {

@@ -96,6 +96,7 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
         return Err(port_taken(listener, edit.config.drop_in_of(KEY, index)));
     }
 
+    // The policy is checked only if the command opens an address that is not open yet.
     if existing.is_none_or(|listener| !listener.covers(args.listen.socket)) {
         check_policy(&desired, &args.edit, session).await?;
     }
@@ -208,7 +209,7 @@ fn notes(
         ));
     }
     notes.extend(exposure_notes(desired.listen, desired.workload));
-    // A listener without a name may serve only Prometheus, which needs no rule.
+    // A listener without a name gets no advice on rules: its only client may be Prometheus, which needs none.
     if args.name.is_some() {
         let next = next_command(args, desired.workload, node.as_str());
         notes.push(format!("If no rule admits its clients yet, run as an admin: {next}"));

@@ -93,7 +93,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     // The loop goes backwards, so that a removal leaves the remaining indices valid.
     for (index, listener) in listeners.iter().enumerate().rev() {
         if args.selects(listener) {
-            // This fails for a listener of a drop-in.
+            // Called for its check alone: it fails if the listener comes from a drop-in, which is not edited.
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);
@@ -109,12 +109,14 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
                 .hint(&format!("To close all of it, pass --listen {wider}")));
         }
     }
+    // A listener for all services stays open, so the removal must not report a gRPC service as closed.
     if !args.edit.no_reload
         && let Some(name) = &name
         && let Some(shared) = shared
     {
         refuse_grpc_service(name, shared, session).await?;
     }
+    // The file has no such listener, but the policy may, and editing the file cannot close a listener of the policy.
     if removed.is_empty()
         && let Some(listener) =
             policy_listeners(&args.edit, session).await.iter().find(|listener| args.selects(listener))
@@ -123,7 +125,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         return Err(Failure::other(refusal).hint(POLICY_ADVICE));
     }
     let change = edit.commit(session, output).await?;
-    // A listener of the policy opens only once the node's own listener has freed the port.
+    // The policy's listeners are requested after the edit, because one may have opened on the port that the edit has freed.
     let mut remaining =
         if removed.is_empty() { Vec::new() } else { policy_listeners(&args.edit, session).await };
     remaining.retain(|listener| args.selects(listener));

@@ -89,7 +89,7 @@ pub(crate) struct AllowArgs {
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
-    // The edit runs again after a conflict, so this has the listener of its last run.
+    // The listener that the edit has added. The edit runs again after a conflict, and its last run decides.
     let listener = RefCell::new(None);
     let edit = async |draft: &mut Draft| {
         let earlier_nodes = args.nodes_in(draft);
@@ -114,11 +114,11 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
 
-    if let Some(summary) = providers::summary(&draft, &args.service) {
+    if let Some(summary) = providers::restriction_note(&draft, &args.service) {
         output.note(&summary);
     }
     if !args.entries().is_empty() {
-        output.note(&other_callers(&draft, &named, &args.entries()));
+        output.note(&other_callers_note(&draft, &named, &args.entries()));
     }
     let has_next_step = args.edit.print_next_step(output);
     if !has_next_step && let Some(workload) = &args.workload {
@@ -247,13 +247,14 @@ async fn check_user_is_unique(
 }
 
 /// One line on who else is admitted, and how to close that.
-fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
+fn other_callers_note(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
     let service = shell_argument(&named.glob);
     let admitted = draft.admissions_to_any_part(named).into_iter();
     let others = admitted.filter(|admission| !callers.contains(&admission.caller));
     let (by_rule, unlisted): (Vec<_>, Vec<_>) = others.partition(|admission| admission.rule.is_some());
     let names: BTreeSet<_> = by_rule.iter().map(|admission| admission.caller.to_string()).collect();
     let mut groups = Vec::new();
+    // 1. The callers that a rule lists.
     if !names.is_empty() {
         let mut first_names: Vec<String> = names.iter().take(NAMED_MAX).cloned().collect();
         if names.len() > NAMED_MAX {
@@ -262,6 +263,7 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
         let names = comma_separated(first_names);
         groups.push(format!("{names} (to remove one: p2pctl policy disallow {service} --caller CALLER)"));
     }
+    // 2. The callers that audit mode or the default admits.
     if unlisted.iter().any(|admission| admission.is_audited) {
         groups.push("every node, admin and token, until the policy has `mode: enforce`".to_owned());
     } else if !unlisted.is_empty() && draft.policy().default == DefaultAccess::Allow {
@@ -276,6 +278,7 @@ fn other_callers(draft: &Draft, named: &Methods, callers: &[Allow]) -> String {
     if !groups.is_empty() {
         return format!("Also admitted to all or part of {service}: {}.", groups.join("; and "));
     }
+    // 3. Nobody else is admitted.
     let policy = draft.policy();
     let lists_default =
         policy.access.entries().iter().any(|rule| rule.allow.contains(&Allow::others_by_default()));

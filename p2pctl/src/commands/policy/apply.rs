@@ -89,7 +89,7 @@ pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output
     let stats = lockouts::statistics(session).await;
     let PolicyChange { before, after } = change(Some(document), &args.base, session, output).await?;
     warnings.extend(warn_of_lockouts(&before, &after.document, stats.as_ref(), output));
-    // A user who names the current version has seen it.
+    // A user who names the current version as the base has seen it, and needs no warning.
     if args.base.base_version.is_none() && replaces_version_of_another_user(&before, &after) {
         let warning = printable(&format!(
             "this replaces version {}, which {} has made. A change of theirs that is not in {} is undone; check the diff",

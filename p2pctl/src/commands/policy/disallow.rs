@@ -63,7 +63,7 @@ pub(super) async fn run(args: &DisallowArgs, session: &Session<'_>, output: &Out
     if let Some(notice) = notice {
         output.note(&notice);
     }
-    Ok(if still_admitted(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
+    Ok(if still_admitted_warnings(&draft, &named, &callers).is_empty() { exit } else { Exit::Degraded })
 }
 
 /// Removes `callers` from the rules of the `named` methods, and warns of whatever still admits them.
@@ -81,10 +81,10 @@ fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Resu
         ));
     }
     draft.warnings.extend(draft.wide_rule_warnings(&named.glob));
-    draft.warnings.extend(still_admitted(draft, named, callers));
+    draft.warnings.extend(still_admitted_warnings(draft, named, callers));
     // Removing `token` does not affect the tokens that a rule lists by their subject.
     if callers.contains(&Allow::Token) {
-        draft.warnings.extend(still_admitted(draft, named, &listed_subjects(draft, named)));
+        draft.warnings.extend(still_admitted_warnings(draft, named, &listed_subjects(draft, named)));
     }
     Ok(())
 }
@@ -118,7 +118,7 @@ fn listed_subjects(draft: &Draft, named: &Methods) -> Vec<Allow> {
 }
 
 /// Why each of `callers` may still call some of the `named` methods.
-fn still_admitted(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<String> {
+fn still_admitted_warnings(draft: &Draft, named: &Methods, callers: &[Allow]) -> Vec<String> {
     let parts = draft.parts_of(named);
     let mut warnings = Vec::new();
     for caller in callers {

@@ -163,7 +163,7 @@ async fn protocol(
     };
     match registered.await {
         Ok(protocol) => Ok(protocol),
-        // A token that may only change the policy cannot list the services.
+        // A token that may only change the policy cannot list the services, so the fallback must do.
         Err(failure) if failure.exit == Exit::Denied => {
             fallback.ok_or_else(|| failure.hint("Pass --protocol tcp, http or grpc"))
         }

@@ -84,24 +84,28 @@ impl RecentCaller {
     fn lockout_condition(&self, before: &Policy, after: &Policy, path: &str) -> Option<String> {
         let old = self.decision(before, path);
         let new = self.decision(after, path);
+        // 1. The caller had no access to lose.
         if !old.allowed && !old.is_left_to_provider {
             return None;
         }
-        // The statistics know a client only by its workload, which may have been renamed.
+        // 2. The caller's workload is gone, and another is new. That may be a rename, which the statistics cannot tell: they
+        // know a client only by its workload.
         if let Some(workload) = self.principal.workload()
             && !after.workloads.contains_key(workload)
             && after.workloads.keys().any(|name| !before.workloads.contains_key(name))
         {
             return Some(", unless it now counts as another workload that has access".to_owned());
         }
+        // 3. The policy no longer admits the caller: it leaves the decision to the provider, or denies the call.
         if new.is_left_to_provider {
             return old.allowed.then(|| ", unless the provider's own `access` lists it".to_owned());
         }
         if !new.allowed {
             return Some(String::new());
         }
+        // 4. The caller is still admitted, but its workload may have fewer clients, or it may be admitted at fewer nodes.
         if let Some(workload) = self.principal.workload() {
-            return narrowing(workload, before, after);
+            return narrowed_workload_condition(workload, before, after);
         }
         if self.is_admitted_through_worker(before, path) && !self.is_admitted_through_worker(after, path) {
             return Some(" if it connects to a worker other than the provider".to_owned());
@@ -126,7 +130,7 @@ impl RecentCaller {
 }
 
 /// Which clients no longer belong to `workload`, as the end of a sentence; `None` if all still do.
-fn narrowing(workload: &str, before: &Policy, after: &Policy) -> Option<String> {
+fn narrowed_workload_condition(workload: &str, before: &Policy, after: &Policy) -> Option<String> {
     let old = before.workloads.get(workload)?;
     let new = after.workloads.get(workload)?;
     if !old.user.is_empty() && old.user != new.user {

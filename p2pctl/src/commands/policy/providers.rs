@@ -40,10 +40,12 @@ pub(super) async fn add_announcers(
         return Err(Failure::usage(format!("the file does not say which nodes may provide {first}"))
             .hint(PASS_PROVIDERS));
     }
-    // A token that may only change the policy cannot list the members, so the coordinator names them.
+    // A token that may only change the policy cannot list the members. So the coordinator checks the draft, and returns each
+    // service that no entry of `providers` covers, with the members that announce it.
     let document = draft.finish().map_err(refused_edit)?;
     let check = async |connection: &Connection| connection.check_policy(&document).await;
     let mut uncovered = session.at_any_coordinator(output, check).await?.uncovered;
+    // While a service has no announcer, ask again: gossip may not have brought a new registration to the coordinator yet.
     for delay in GOSSIP_DELAYS {
         if uncovered.iter().all(|service| !service.nodes.is_empty()) {
             break;
@@ -79,7 +81,7 @@ fn lasting_nodes(service: &UncoveredService) -> Result<Vec<NameGlob>, Failure> {
 }
 
 /// One line on the nodes that may provide the service of `methods`, if an entry limits them.
-pub(super) fn summary(draft: &Draft, methods: &MethodGlob) -> Option<String> {
+pub(super) fn restriction_note(draft: &Draft, methods: &MethodGlob) -> Option<String> {
     let name = name_of(methods);
     let nodes = &draft.policy().providers_of(&name)?.nodes;
     if nodes.iter().any(|glob| glob.to_string() == "*") {

@@ -39,7 +39,7 @@ pub(super) async fn no_effect_notice(
         }
     }
     let listed = rules.entries().iter().flat_map(|rule| &rule.allow).map(Allow::to_string).collect();
-    // The name of a workload was checked against its declaration.
+    // Workloads are skipped, because their names were checked against their declarations.
     for caller in callers.iter().filter(|caller| caller.workload().is_none()) {
         if let Some(suggestion) = suggestion_for(&caller.to_string(), &listed) {
             return Some(format!("{NOTHING_REMOVED} from {caller}; did you mean {suggestion}?"));

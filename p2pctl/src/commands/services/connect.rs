@@ -346,7 +346,7 @@ impl Port {
         }
         let request = ExplainRequest { method: path.to_string(), principal: String::new() };
         match self.node.explain(request).await {
-            // The rules of an HTTP service may admit some verbs only.
+            // A denial is certain only for a TCP service: the rules of an HTTP service may still admit some verbs.
             Ok(explained) if !explained.allowed && self.speaks_http(service).await == Some(false) => {
                 Some(explained.reason)
             }

@@ -23,7 +23,7 @@ fn arguments(key: &str, value: &str) -> String {
     match (key, value) {
         ("descriptors", _) => "--proto or --descriptors with its file".to_owned(),
         ("tls_ca", _) => "--tls-ca with its file".to_owned(),
-        // `--timeout` is p2pctl's own.
+        // The flag has another name than the key, because `--timeout` is a global flag of p2pctl.
         ("timeout", _) => format!("--call-timeout {value}"),
         ("health_url", _) if value.contains('?') => format!("--health-url {} with its query", quoted(value)),
         (_, "true") => format!("--{flag}"),

@@ -86,8 +86,8 @@ pub(super) async fn run(
     };
     let past_events = with_progress("asking every node twice", collect).await;
     let past_events = past_events.map_err(|error| session.call_failure(&error))?;
-    let surplus = past_events.len().saturating_sub(EVENTS_MAX);
-    for event in past_events.into_iter().skip(surplus) {
+    let omitted_count = past_events.len().saturating_sub(EVENTS_MAX);
+    for event in past_events.into_iter().skip(omitted_count) {
         model.update(event);
     }
 

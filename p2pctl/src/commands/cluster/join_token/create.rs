@@ -100,7 +100,7 @@ pub(crate) async fn run(args: &CreateArgs, session: &Session<'_>, output: &Outpu
     };
     let create = async |connection: &Connection| {
         let created = connection.create_join_token(request.clone()).await?;
-        // Needed only for a hint, so an error does not matter.
+        // The list of nodes is needed only for a hint, so an error is ignored.
         let nodes = if args.node.is_some() { connection.list_nodes().await.ok() } else { None };
         Ok((created, nodes.unwrap_or_default()))
     };

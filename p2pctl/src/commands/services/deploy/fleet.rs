@@ -207,6 +207,7 @@ impl Fleet {
         let services = fleet.connection.list_services().await?;
         let members = if args.all { fleet.connection.list_nodes().await? } else { Vec::new() };
 
+        // 1. Sort the providers of each service into hosts to restart and hosts to leave out.
         let mut names_by_host: BTreeMap<NodeId, Vec<ServiceName>> = BTreeMap::new();
         for name in &args.names {
             let mut providers = fleet.providers_of(name, &services)?;
@@ -216,6 +217,7 @@ impl Fleet {
                 return Err(fleet.not_provided(name, only_host.as_ref()));
             }
             let excluded = fleet.excluded_providers(name).await?;
+            // The exclusion applies only with --all, where the user has not chosen the host.
             let is_excluded = |node: &NodeId| args.all && excluded.iter().any(|name| name == node.as_str());
             for (node, reason) in down {
                 let reason = if is_excluded(&node) { LeftOutReason::Excluded } else { reason };
@@ -235,6 +237,7 @@ impl Fleet {
         // A host that is excluded for one service, but may provide another, is restarted.
         fleet.left_out.retain(|host| !names_by_host.contains_key(&host.node_id));
 
+        // 2. Ask each host to restart for its instances.
         for (node, names) in names_by_host {
             match fleet.plan_host(args, &node, names, &services).await? {
                 HostPlan::Restart(steps) => fleet.steps.extend(steps),
@@ -504,7 +507,8 @@ impl DeployStep {
         }
     }
 
-    /// Whether `services` list all of the step's instances as serving. Instances that may be standbys are exempt.
+    /// Whether `services` list all of the step's instances as serving. Instances that may be standbys are exempt, so this is true
+    /// for a step that has no others.
     pub(super) fn serves_in(&self, services: &[ServiceInfo]) -> bool {
         self.instances.iter().filter(|instance| !instance.info.may_stand_by).all(|instance| {
             let provider = instance.provider_in(services, self.node());

@@ -26,8 +26,10 @@ pub(super) async fn await_turn(
     progress: &StepProgress<'_>,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
+    // The ids of the leases that were seen in progress. A lease that had failed before this wait does not stop this deploy.
     let mut awaited = BTreeSet::new();
     loop {
+        // A repeated claim also renews the lease while it waits.
         let response =
             lease_client.send(LeaseAction::Claim).await.map_err(|error| session.call_failure(&error))?;
         for competitor in &response.rivals {

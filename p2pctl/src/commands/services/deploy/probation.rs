@@ -1,4 +1,7 @@
 //! The period of `--min-healthy`, in which a new instance must stay healthy and its calls must succeed.
+//!
+//! `watch` lets the period pass, and fails as soon as an instance is unhealthy. `require_successful_calls` then judges the calls.
+//! Calls are *in doubt* if most have failed, but they are too few to tell a warm-up from a bad release.
 
 use crate::{
     commands::services::{
@@ -55,11 +58,13 @@ pub(super) async fn watch(
     session: &Session<'_>,
 ) -> Result<(), Failure> {
     let started_at = Instant::now();
+    // 1. The period itself.
     while started_at.elapsed() < period {
         sleep(POLL_INTERVAL.min(period.saturating_sub(started_at.elapsed()))).await;
         refresh(enabled, session).await?;
         require_health(enabled, started_at)?;
     }
+    // 2. Up to `DOUBT_TIMEOUT` beyond the period, to collect more calls.
     let is_in_doubt = |enabled: &WatchedServices<'_>| {
         enabled.upstreams().iter().any(|(upstream, _)| upstream.calls.is_some_and(are_in_doubt))
     };
@@ -68,6 +73,7 @@ pub(super) async fn watch(
         refresh(enabled, session).await?;
         require_health(enabled, started_at)?;
     }
+    // 3. A new health check, which is repeated if it gets no response.
     for _ in 0..FINAL_CHECKS {
         check_again(enabled, lease_client, session).await?;
         require_health(enabled, started_at)?;

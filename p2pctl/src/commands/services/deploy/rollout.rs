@@ -1,4 +1,14 @@
 //! Runs the steps in order, and stops at the first failure.
+//!
+//! Each step runs under a lease, and `lease_end_action` says at any moment how that lease ends if the step stops now:
+//!
+//! | the step | action | effect |
+//! |---|---|---|
+//! | has not started the command, or has passed its checks | `Release` | the next deploy may go on |
+//! | has started the command, and has not passed its checks | `Fail` | the deploys that wait for the lease stop |
+//! | has a bad release that must get no calls | `FailAndDrain` | as `Fail`, and the instances stay drained |
+//!
+//! If the lease lapses before the command starts, the step waits for its turn again and starts over.
 
 use super::{
     DeployArgs,
@@ -41,7 +51,7 @@ pub(super) struct Rollout<'a> {
     slowest_step: Duration,
     /// How the lease of the current step must end.
     lease_end_action: LeaseAction,
-    /// The id of the latest step's lease.
+    /// The id of the latest step's lease, which the next step must not mistake for the lease of another deploy.
     latest_lease: Option<u64>,
 }
 
@@ -57,7 +67,7 @@ impl<'a> Rollout<'a> {
             routing,
             report,
             stop: StopSignals::listen()?,
-            // With --all, a host may arrive after the only step.
+            // The command may run more than once. With --all that holds even for a plan of one step, since hosts may arrive.
             input: CommandInput::new(args.all || steps.len() > 1)?,
             deployed: Vec::new(),
             known: KnownInstances::default(),
@@ -197,6 +207,7 @@ impl<'a> Rollout<'a> {
             self.input.check()?;
             self.check_deployed().await?;
             let new_calls = unless_stopped(&mut self.stop, self.routing.check_now(&step)).await?;
+            // The token must last for twice the slowest step so far, in case this step is slower.
             check_token(self.args, 2 * self.slowest_step, session)?;
 
             let restart = Restart { args: self.args, step: &step, lease_client, progress, session, output };
@@ -225,7 +236,8 @@ impl<'a> Rollout<'a> {
         if !unless_stopped(&mut self.stop, restart.drain(new_calls)).await? {
             return Ok(PhasesOutcome::LeaseLapsed);
         }
-        // A drain can take long, and this step may now have the last server that works.
+        // Checked again, because a drain can take long: if an earlier step has failed meanwhile, the command might restart the
+        // last server that works.
         self.check_deployed().await?;
         if !unless_stopped(&mut self.stop, restart.is_still_drained()).await? {
             return Ok(PhasesOutcome::LeaseLapsed);
