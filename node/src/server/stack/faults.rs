@@ -75,7 +75,7 @@ mod tests {
         let lines: Vec<&str> = section.lines().filter(|line| line.starts_with("| `")).collect();
         assert_eq!(lines.len(), Reason::ALL.len());
         for (reason, line) in Reason::ALL.into_iter().zip(lines) {
-            let ReasonRow { word, code, http, source, retry } = reason.row();
+            let ReasonRow { label, code, http, source, retry } = reason.row();
             let source = match source {
                 FaultSource::Caller => "caller",
                 FaultSource::Us => "us",
@@ -88,8 +88,8 @@ mod tests {
             };
             let rest = format!(" | {} | {} | {source} | {retry} |", code_label(code), http.as_u16());
             assert!(
-                line.starts_with(&format!("| `{word}`")) && line.ends_with(&rest),
-                "{word}{rest}\n{line}"
+                line.starts_with(&format!("| `{label}`")) && line.ends_with(&rest),
+                "{label}{rest}\n{line}"
             );
         }
     }

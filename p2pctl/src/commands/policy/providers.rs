@@ -108,7 +108,7 @@ mod tests {
                 nodes: owned(nodes),
                 ephemeral_nodes: owned(ephemeral),
             };
-            lasting_nodes(&service).ok().map(listed)
+            lasting_nodes(&service).ok().map(comma_separated)
         };
         assert_eq!(nodes(&["db-1", "db-2"], &[]).as_deref(), Some("db-1, db-2"));
         assert_eq!(nodes(&["db-1", "db-2"], &["db-2"]), None);

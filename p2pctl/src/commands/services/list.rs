@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &ListArgs, session: &Session<'_>, output: &Output)
 }
 
 impl Watched for Vec<ServiceInfo> {
-    async fn ask(connection: &Connection) -> Result<Self, CallError> {
+    async fn fetch(connection: &Connection) -> Result<Self, CallError> {
         connection.list_services().await
     }
 
@@ -76,7 +76,7 @@ impl Watched for Vec<ServiceInfo> {
         self.into_iter().map(without_volatile).collect()
     }
 
-    fn show(&self, output: &Output) -> Result<(), Failure> {
+    fn print(&self, output: &Output) -> Result<(), Failure> {
         output.next_list(KIND, self, |detail| table(self, detail))
     }
 }
