@@ -2,6 +2,9 @@
 //!
 //! Streams of one connection queue behind each other in its socket's buffer, so a download would delay the others by hundreds of
 //! milliseconds. TCP services, large HTTP transfers and the legs of their tunnels, therefore have connections of their own.
+//!
+//! A *leg* is the part of a tunnel between a relay and one end. A *slot* is the pool's entry for one connection, and a *lane* is
+//! one of the node's runtimes.
 
 use crate::{PeerConnection, PeerSlot, SlotKey};
 use p2p_gossip::engine::View;

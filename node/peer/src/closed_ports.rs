@@ -1,4 +1,7 @@
 //! Members that are alive, but to which no new connection can be made. They still dial out, so gossip does not notice.
+//!
+//! A firewall that blocks a member's port would therefore go unnoticed until a call needs a new connection. So coordinators dial
+//! every member, and their diagnosis reports the ports that stay closed.
 
 use crate::{Cluster, DialError, Dialler, PeerAddress, SlotTable};
 use futures_util::{StreamExt as _, stream};

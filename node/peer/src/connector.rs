@@ -1,4 +1,7 @@
-//! The connector of one peer.
+//! Gets a connection for one *slot*: the pool's entry for a peer, a class of traffic and a lane (one of the node's runtimes).
+//!
+//! The transport's `Pool` decides when to dial. This file adds what is special about nodes: the paths that a dial may take, and
+//! the report of a peer as *unreachable* while calls wait for a slow dial.
 
 use crate::{BackgroundDial, DIAL_TIMEOUT, DialError, Dialler, PeerConnection, SlotKey};
 use p2p_balancer::{SILENCE_TIMEOUT, TICK};
@@ -79,6 +82,7 @@ impl Connector for PeerConnector {
                 }
             }
             tokio::time::sleep(SILENCE_TIMEOUT).await;
+            // A dial that only gossip waits for reports nothing. A call may still join it.
             while !self.has_calls.load(Ordering::Relaxed) {
                 tokio::time::sleep(TICK).await;
             }
@@ -88,6 +92,7 @@ impl Connector for PeerConnector {
                 dialler.recovery.report_unreachable(peer_address);
             }
         };
+        // Only the dial ends this wait.
         with_background(report_if_slow, dialler.reach(DIAL_TIMEOUT, peer_address, class, paths)).await
     }
 

@@ -1,6 +1,9 @@
 //! Ends the connections, dialled or accepted, of members that have restarted or stay down.
 //!
 //! Each connection gets a last ping first. Gossip lags, so a connection may already belong to the new process, or work again.
+//!
+//! A host that has vanished closes nothing, and mere silence does not end a connection with TCP streams, which must survive a
+//! short outage. So membership decides.
 
 use p2p_gossip::engine::View;
 use p2p_proto::v1::MemberState;

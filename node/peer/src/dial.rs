@@ -1,4 +1,10 @@
-//! A single connection to another node.
+//! A single connection to another node: its TLS and HTTP/2 handshakes, and what ends it.
+//!
+//! Three states say what a connection is still good for:
+//!
+//! - `validity`: whether the certificates allow new calls. Calls in flight may outlast it.
+//! - `liveness`: whether the peer responds. Cancelling its `closed` ends the connection with all its calls.
+//! - `live`: the connection's entry in the register through which a revocation of the peer's certificate closes it.
 
 use super::{
     class::Traffic,
@@ -266,7 +272,8 @@ impl ReadHook for FirstError {
 }
 
 /// Connects to `address` and determines which node responds. The connection is registered in `live`, and closed along with
-/// all others that rely on its node's certificate.
+/// all others that rely on its node's certificate. Unlike the pool's connections it is not reauthenticated, so it also closes
+/// `LAST_CALLS` after that certificate expires.
 pub async fn dial(
     address: SocketAddr,
     config: Arc<rustls::ClientConfig>,

@@ -1,4 +1,7 @@
 //! Opens connections to other nodes. Its callers decide whether a connection joins the pool.
+//!
+//! A *background* dial is for gossip: no call waits for it, so a slow handshake gets more time. A *tunnel* is a connection
+//! through a relay, and its *legs* are the parts between the relay and each end.
 
 use crate::{
     Class, Cluster, DIAL_TIMEOUT, DialError, Handshaker, Paths, PeerAddress, PeerConnection, Recovery,
@@ -96,7 +99,8 @@ impl Dialler {
         result
     }
 
-    /// Connects as for a TCP stream, so that a tunnel gets legs of its own.
+    /// Tests whether a new connection can be made. It connects as for a TCP stream, so that a tunnel gets legs of its own: the
+    /// shared legs may be older than a firewall's rule.
     pub(crate) async fn connect_anew(
         &self,
         node: &NodeId,

@@ -1,4 +1,7 @@
 //! A direct dial of a member, at all the addresses that it advertises.
+//!
+//! A path that drops full packets may still let a handshake through. So a caller that doubts the path requires a *proof*: a large
+//! message each way, before the connection is used.
 
 use crate::{Class, Cluster, DialError, Handshaker, PeerAddress, PeerConnection, dial};
 use p2p_gossip::engine::View;

@@ -1,4 +1,8 @@
 //! The public face of the crate: it wires the parts together, and passes each request to the parts that it concerns.
+//!
+//! A *slot* holds one connection to a peer for one *lane*, which is one of the node's runtimes. A *monitored* connection is
+//! probed when a response is late. If it stays *silent*, its peer is listed as *unreachable* and dialled anew. A *tunnel* is a
+//! connection through a relay, and its *legs* are the parts between the relay and each end.
 
 use crate::{
     BackgroundDial, CONNECTED_TIMEOUT, Class, Cluster, DIAL_TIMEOUT, DialError, Dialler, Handshaker, Paths,
@@ -440,17 +444,19 @@ impl PeerPool {
 
 /// Relays and their tunnels.
 impl PeerPool {
-    /// The members to which this node relays tunnels of others.
+    /// The targets of the tunnels that this node relays. A relay cannot see into a tunnel, so one that stops waits for the calls
+    /// at these members.
     pub fn tunnel_ends(&self) -> BTreeSet<NodeId> {
         self.relays.forwarder.ends()
     }
 
-    /// The members at either end of those tunnels.
+    /// The members at either end of the tunnels that this node relays. A relay that stops notifies them when it releases the
+    /// tunnels.
     pub fn both_tunnel_ends(&self) -> BTreeSet<NodeId> {
         self.relays.forwarder.both_ends()
     }
 
-    /// Whether any of those tunnels is for TCP streams.
+    /// Whether this node relays any tunnel for TCP streams.
     pub fn relays_tcp(&self) -> bool {
         self.relays.forwarder.carries_tcp()
     }
@@ -466,7 +472,8 @@ impl PeerPool {
         self.slots.retire(|_, slot| slot.has(|open| open.via() == Some(&own)));
     }
 
-    /// Records that `relay` has no more requests.
+    /// Records that `relay`, which has left, has finished its last requests. They may have needed the TCP connections in its
+    /// tunnels, which can now end.
     pub fn release_tunnels(&self, relay: &NodeId) {
         let view = self.cluster.view.borrow().clone();
         self.relays.releases.record(&view, relay);

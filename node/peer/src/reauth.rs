@@ -1,7 +1,14 @@
-//! Connections across renewals: the dialler exchanges proofs of the current certificates ([`Session`]) before either expires.
+//! Keeps a dialled connection authenticated when its two nodes renew their certificates.
 //!
-//! A renewal therefore opens no connection and ends no stream. Where the exchange fails, the connection is
-//! *superseded*: new calls take another connection, and calls in flight have [`LAST_CALLS`] after the expiry.
+//! TLS 1.3 cannot renegotiate, and a stream cannot move to another connection. So before either certificate expires, the nodes
+//! exchange *proofs*: each signs the connection's TLS channel binding with its current key (`Session`). The dialler starts the
+//! exchange. A renewal therefore opens no connection and ends no stream.
+//!
+//! If exchanges fail, the connection ends in two steps:
+//!
+//! - It is *superseded*: new calls take another connection, and calls in flight go on. That happens when an exchange fails after
+//!   this node's identity has changed, and at the latest when either certificate expires or the peer's is no longer trusted.
+//! - It is closed `LAST_CALLS` after a certificate has expired or lost trust. Each node does that for the other's certificate.
 
 use crate::PeerConnection;
 use p2p_auth::{
@@ -96,21 +103,27 @@ impl Reauthenticator {
         }
     }
 
-    /// Runs until the connection, which was dialled with the identity `proved`, must be closed.
+    /// Runs until the connection, which was dialled with the identity `proved`, must be closed. The caller then closes it.
     pub(crate) async fn run(self, proved: Arc<NodeIdentity>) {
         let renewing = async {
             self.renew(proved).await;
+            // One of the certificates has expired. If it is this node's own, `monitor` does not notice: the peer will close the
+            // connection, and new calls must avoid it until then.
             self.validity.superseded.cancel();
         };
+        // Only `monitor` ends this wait: when the peer's last proved certificate has expired, or this node no longer trusts it.
         with_background(renewing, self.session.monitor(&self.identity)).await;
+        // `renewing` may have been dropped before it got that far, as after a loss of trust. Cancelling twice is harmless.
         self.validity.superseded.cancel();
         sleep(LAST_CALLS).await;
     }
 
     /// Exchanges proofs when this node's identity changes, and whenever half of the remaining time has passed, which finds the
-    /// peer's renewal without gossip. Returns when the connection cannot be renewed any more.
+    /// peer's renewal without gossip. Returns once a certificate has expired without a renewal. `proved` is the last identity
+    /// that the peer has accepted.
     async fn renew(&self, mut proved: Arc<NodeIdentity>) {
         let mut identities = self.identity.subscribe();
+        // The identity may have changed during the handshake, before this subscription.
         if !Arc::ptr_eq(&proved, &self.identity.current()) {
             identities.mark_changed();
         }

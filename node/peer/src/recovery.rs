@@ -94,6 +94,7 @@ impl Recovery {
     /// Probes the connections to members that have ceased to be alive between the views `before` and `view`.
     pub(crate) fn follow(self: &Arc<Self>, before: &View, view: &View) {
         let changed_state = |peer_address: &PeerAddress| changed_unhealthy_state(peer_address, before, view);
+        // Connections with TCP streams are not probed, for the reason given at `check_all`.
         let affected = self.slots.matching(|key, slot| {
             changed_state(&key.peer_address).is_some() && !slot.has(PeerConnection::has_tcp_streams)
         });
@@ -208,7 +209,8 @@ async fn replace_silent(
     tokio::select! {
         () = replaced => {}
         () = recovery.cluster.gone(&peer_address) => {
-            // The member may be declared down within a short outage. If the node stays down, `departures` ends the connection.
+            // The member may be declared down within a short outage, which HTTP requests and tunnels must survive: they guard
+            // their connection. If the node stays down, `departures` ends the connection.
             while silent.is_guarded() {
                 sleep(TICK).await;
             }

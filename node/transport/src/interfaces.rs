@@ -1,4 +1,7 @@
 //! Queries the kernel about this host's interfaces and routes (see rtnetlink(7)).
+//!
+//! A node needs them to find out whether an address is its own, whether a listener's client is on a container bridge, and whether
+//! a member is on the same network. The constants and layouts are those of the kernel's headers.
 
 use p2p_types::address::Distance;
 use rustix::io::Errno;

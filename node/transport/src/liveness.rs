@@ -1,4 +1,12 @@
 //! Whether a connection, to a node or to a process, still responds. Drives [`SilenceDetector`].
+//!
+//! A host that vanishes or a process that hangs closes no connection, so calls would wait until their deadlines. A *monitor* task
+//! therefore watches the connection while responses are expected. If they are late, it sends a *probe*. The flags that follow
+//! from that are for different users:
+//!
+//! - `silent`: the probe is late, too. The owner dials a replacement, but any sign of life clears the flag.
+//! - `replaced`: another connection works while this one is still silent, so its calls may be repeated.
+//! - `closed`: the connection has ended, with all its calls.
 
 pub use crate::count::CountGuard as OutageGuard;
 use crate::{count::GuardCount, tap::ReadHook};
@@ -168,7 +176,8 @@ impl Liveness {
     }
 }
 
-/// Runs `main`, and `background` for at most as long.
+/// Runs both futures, and returns the output of `main`. Only `main` ends the wait; `background` is then dropped if it is still
+/// running.
 pub async fn with_background<T>(background: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
     let background = async {
         background.await;

@@ -1,4 +1,6 @@
 //! A byte stream that intercepts reads and passes writes through.
+//!
+//! Hooks that meter, watch or buffer the reads of a connection implement only `ReadHook`, and need not each pass the writes on.
 
 use std::{
     io,

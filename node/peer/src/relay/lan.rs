@@ -1,6 +1,9 @@
 //! The direct path to outbound-only members on this node's own network. `p2p_gossip::lan` chooses them.
 //!
 //! Another office may use the same addresses, so a failure here is no evidence against a member, and is not reported as an error.
+//!
+//! An *outbound-only* member accepts no connections from outside its network, and is usually reached through a relay. A node on
+//! the same network can save that detour by dialling the member's *local address*.
 
 use super::lock;
 use crate::{

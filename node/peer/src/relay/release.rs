@@ -40,7 +40,8 @@ impl Releases {
         Some(if is_released { Duration::ZERO } else { time_left })
     }
 
-    /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`.
+    /// Resolves when this node must end a tunnel that the member `from` has opened through the relay `via`. The time is computed
+    /// anew after each change of the view and each release; it is unlimited while the relay has not left.
     pub(crate) async fn tunnel_ending(&self, cluster: &Cluster, from: &NodeId, via: &NodeId) {
         if from == via {
             // A relay ends its own calls itself.

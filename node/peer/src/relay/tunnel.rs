@@ -1,4 +1,7 @@
 //! The ends of a tunnel, as byte streams.
+//!
+//! A *tunnel* connects two members through a relay. Each of its two *legs*, between the relay and one end, is a gRPC stream of
+//! messages. The ends run their usual TLS inside the tunnel, for which they need a stream of bytes.
 
 use crate::PeerConnection;
 use bytes::Bytes;

@@ -1,4 +1,8 @@
 //! The life cycle of one stream: a hello each way, frames both ways, and its end.
+//!
+//! A *peer stream* is one gRPC stream that carries many small calls between two nodes. Each side begins with a *hello*, which
+//! announces its address, limit and features. To *close* the stream is to announce that no more calls follow; the other side
+//! acknowledges that, and each side *ends* its half after the last call.
 
 use super::{
     ServerContext, StreamMetrics,
@@ -156,6 +160,7 @@ pub(super) async fn run(opened: OpenedStream, expired: impl Future<Output = ()>,
     // A stream that the peer has opened has a liveness of its own, which this node closes if the peer stays silent when probed.
     // A stream over a dialled connection needs no such signal: it ends with that connection.
     let mut found_dead = pin!(seldom(shared.liveness().closed.cancelled()));
+    // Without these checks, a peer that stops reading or never finishes the closing would keep the stream for ever.
     let mut progress_checks = tokio::time::interval(PROGRESS_CHECK_INTERVAL);
     let mut is_closing = false;
     let mut frames_received = 0;

@@ -1,4 +1,8 @@
 //! Metrics of peer streams.
+//!
+//! A peer stream carries small calls between two nodes as frames. A call that it does not take is *passed through*, as an HTTP/2
+//! stream of its own. *Excess* counts the reasons for that at the caller, *refusals* at the provider, and *faults* are failures
+//! of a stream or of a response on it.
 
 use super::{calls::CALLS_MAX, link::StreamFault, outbound::Excess};
 use p2p_proto::v1::PeerRefusalReason;

@@ -197,6 +197,8 @@ impl SharedStream {
     /// Fails every pending call with `reason` and stops serving, because the stream has ended.
     pub(super) fn fail(&self, reason: &str, status: Option<Status>) {
         self.closing.store(true, Ordering::Release);
+        // An accepted stream has its own liveness, whose monitor ends here. A dialled stream shares the liveness of its
+        // connection, which must stay open for other calls.
         if self.opened_by_peer {
             self.liveness.closed.cancel();
         }

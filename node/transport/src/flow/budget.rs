@@ -1,4 +1,8 @@
 //! The memory that waiting data may take.
+//!
+//! Every paused reader may leave a whole window of data in this process. So all connections share one budget, and their windows
+//! shrink as it fills. A `Charge` counts data that is here, and a `Loan` credit for data that may still come. Buffers that only
+//! add speed are *optional*, and are the first to be refused.
 
 use crate::window::{WINDOW_MAX, window_limit};
 use p2p_types::lock;
@@ -82,7 +86,8 @@ impl Budget {
         self.window_limit.load(Relaxed)
     }
 
-    /// Waits until the buffered bytes change while more than an eighth of the budget is in use. Wakes one waiter only.
+    /// Waits until the buffered bytes change while more than an eighth of the budget is in use. Wakes one waiter only: the task
+    /// that returns free memory to the kernel.
     pub async fn changed_under_load(&self) {
         self.changed_under_load.notified().await;
     }

@@ -1,4 +1,7 @@
 //! Takes the samples for the [`QueueLimit`] of a connection between nodes.
+//!
+//! On a slow link, a large window lets a download queue up ahead of all other streams, so `QueueLimit` lowers the window. A
+//! *sample* is the time that a ping takes, and the data that arrives meanwhile.
 
 use crate::{
     count::{CountGuard, GuardCount},

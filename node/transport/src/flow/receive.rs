@@ -1,4 +1,7 @@
 //! The receiving half of a stream.
+//!
+//! h2 buffers what a slow reader has not taken, and the memory budget must count that data. So a stream that stays open has an
+//! `Inbox`, which the connection's task can reach while the reader does not poll.
 
 use super::{Shared, budget::Charge};
 use bytes::{Bytes, BytesMut};

@@ -1,5 +1,8 @@
 //! A server that responds without reading a body, as handlers of Python's `http.server` may, reads it as the next request. The
 //! caller would choose that request's verb and `p2p-principal`, so this module finds bodies that begin with a request line.
+//!
+//! A request with such a body is sent with `Connection: close`, so that the server reads no second request. If the head has left
+//! already, the body fails instead.
 
 use super::headers::Framing;
 use crate::resumed::Resumed;

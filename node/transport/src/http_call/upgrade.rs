@@ -42,8 +42,8 @@ impl ClientUpgrade {
         (body, Self { connection, end })
     }
 
-    /// Carries the client's connection, once hyper has sent the 101 and released the connection. `overdue` is as in
-    /// [`tcp::call`].
+    /// Carries the client's connection, once hyper has sent the 101 and released the connection. While a write to the client
+    /// waits, `response` is not polled, so `overdue` is polled instead, and may end the call with trailers.
     ///
     /// # Errors
     ///

@@ -5,6 +5,9 @@
 //! byte is on its way, and a new call can go on from [`Progress`] and the *tail* that each end has yet to write.
 //!
 //! A wrong byte is worse than a reset, so whatever is not foreseen here ends in [`Ending::Reset`].
+//!
+//! Detaching lets a TCP connection survive the restart of a node. This file has only the rules, without I/O, so that property
+//! tests can run them; `tcp::pump` applies them to a socket.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 

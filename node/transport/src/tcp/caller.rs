@@ -1,4 +1,10 @@
 //! The caller's end of a call that carries a TCP connection. It has the client's socket.
+//!
+//! To survive a node's restart, both ends can *detach* from the call and *park* their sockets; a later call *claims* the
+//! provider's socket by its id.
+//!
+//! While a write to the client waits, the response is not polled, and so cannot end at its deadline. The functions here poll
+//! `overdue` instead, which returns the trailers with which the call must end.
 
 use super::{
     ConnectionError, IsConnection, SilentEnd, Socket, early_end,

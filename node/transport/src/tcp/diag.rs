@@ -1,4 +1,6 @@
 //! Queries the kernel about one TCP socket of this host (see sock_diag(7)).
+//!
+//! `owner` needs the socket's Unix user, and `keepalive` its state of retransmission.
 
 use std::{io, net::SocketAddr};
 

@@ -1,4 +1,6 @@
 //! The Unix user at the other end of a connection on this host, from the kernel's `sock_diag` (see sock_diag(7)).
+//!
+//! A listener has no TLS, so that user stands in for the credentials of its client.
 
 use std::{io, net::SocketAddr};
 

@@ -1,4 +1,8 @@
 //! A socket between two calls, and the headers with which nodes agree on parking and resuming it.
+//!
+//! A TCP connection travels as one call, which a node's restart would end. So both ends first *detach* from the call and *park*
+//! their sockets, each with its *tail*: the bytes that it has yet to write. A later call *claims* the provider's socket by its
+//! id, and the connection goes on.
 
 use super::{
     Socket,

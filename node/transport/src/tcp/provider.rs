@@ -1,4 +1,7 @@
 //! The provider's end of a call that carries a TCP connection. It has the server's socket.
+//!
+//! To survive a node's restart, an end can *detach* from its call. Its socket is then *parked* under an id, which the trailers
+//! name, until a later call *claims* it.
 
 use super::{
     Socket,

@@ -2,6 +2,9 @@
 //!
 //! The body that this end sends is polled only while the call has window, so it only reads. A *driver* beside it takes the
 //! other end's body, and writes.
+//!
+//! To survive a node's restart, both ends can *detach*: each stops reading its socket and sends a *marker*. What an end has
+//! received but not yet written is its *tail*, which stays in memory with the *parked* socket until a later call resumes it.
 
 use super::{
     ConnectionError, early_end,

@@ -1,4 +1,7 @@
 //! A socket that is reset unless it ends cleanly, even if this process is killed.
+//!
+//! The socket carries one end of a forwarded connection. If that breaks elsewhere, a normal close would make the program take a
+//! part of the data for the whole.
 
 use super::{keepalive, quick_ack::TimedAck};
 use rustix::net::{
@@ -133,7 +136,8 @@ impl Socket {
         set_socket_linger(self.stream(), None).ok();
     }
 
-    /// When the other side ended the connection, if it did so first, and without sending a byte.
+    /// When the other side ended the connection, if it did so first, and without sending a byte. A port forwarder does that while
+    /// the server behind it is down.
     pub fn hung_up_at(&self) -> Option<Instant> {
         *self.0.hung_up_at.get()?
     }

@@ -1,4 +1,7 @@
 //! When a caller grants credit for a response, and how much.
+//!
+//! *Credit* is the number of bytes that the provider may still send; it keeps a slow reader from filling this node's memory. The
+//! *window* is the credit plus what was sent and not yet granted anew.
 
 use super::CREDIT;
 use p2p_transport::flow::cost;
