@@ -1,4 +1,7 @@
 //! What in the traffic of a server calls for a check in its protocol.
+//!
+//! PostgreSQL and MySQL can log each such check, so the routine check tests only their port. An open port does not show that a
+//! server hangs or refuses clients; the connections of its real clients do.
 
 use super::{CheckResult, CheckStep, Database, next_step, silence::Silence};
 use std::sync::atomic::{AtomicBool, Ordering};

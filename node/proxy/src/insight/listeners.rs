@@ -70,7 +70,8 @@ impl ListenerActivity {
         refusals.last.as_ref().map(|last| last.reason.clone())
     }
 
-    /// Records that the data of a client was dropped, which that client cannot notice.
+    /// Records that the data of a client was dropped: the client had closed before its user was known, and so was refused. It
+    /// cannot notice that loss, so the node must report it.
     pub fn record_drop(&self) {
         self.dropped.add();
     }

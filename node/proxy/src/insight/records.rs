@@ -1,4 +1,6 @@
 //! The records of single calls, for taps and the access log. Neither ever makes a call wait.
+//!
+//! A *tap* streams the calls that match its filters to an admin as they end, as for `p2pctl rpc tap`.
 
 use super::Insight;
 use arc_swap::ArcSwap;

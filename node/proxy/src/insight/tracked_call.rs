@@ -7,6 +7,18 @@
 //! | in the queue, to which it may return after an attempt | `None` | set | false |
 //! | at an instance | set | either | false |
 //! | responding | set | either | true |
+//!
+//! An ended call gets five verdicts, because they answer different questions:
+//!
+//! | verdict | question | used for |
+//! |---|---|---|
+//! | `code` | which status has ended the call? | its record, unless that shows an HTTP status |
+//! | `outcome` | what has caused that end? | `failed` and `is_success`; metrics by method and spans, through `release` |
+//! | `error` | under which name is it listed as an error? | the counts of errors; taps and logs that want only errors |
+//! | `failed` | is the service or the cluster at fault? | a row's `failed`, from which problems are judged; unserved calls |
+//! | `is_success` | was the caller served? | `result` in the metrics by service; a row's last success |
+//!
+//! So a service's NOT_FOUND is an error, but also a success. A denied call is an error, and is neither failed nor a success.
 
 use super::Insight;
 use crate::{
@@ -131,7 +143,9 @@ impl CallEnd {
 }
 
 impl CallFacts {
-    /// The status of an HTTP server, unless a node has cut its response. A client need not read all of it.
+    /// The status of an HTTP server, unless a node has cut its response. An end that the client or the server has chosen keeps
+    /// the status: a client need not read the whole response (no code, or CANCELLED), and either side may reset an upgraded
+    /// connection such as a WebSocket (ABORTED).
     fn http_status(&self) -> Option<u16> {
         let status = self.http.as_ref()?.status?;
         let is_cut_by_node = !matches!(self.code, None | Some(Code::Ok | Code::Cancelled | Code::Aborted));
@@ -276,14 +290,17 @@ impl TrackedCall {
         }
     }
 
-    /// When the call began, if an instance has taken it and it may rightly stay open.
+    /// When the call began, if it already shows that its service works: its response has begun, whatever its kind, or it is a
+    /// stream that an instance has taken. The statistics treat that as a success, since a connection pool may end no call for a
+    /// long time.
     pub(super) fn stream_opened(&self) -> Option<Instant> {
         let facts = lock(&self.facts);
         let is_stream_at_instance = facts.node.is_some() && self.is_stream(&facts);
         if facts.has_response || is_stream_at_instance { Some(self.began) } else { None }
     }
 
-    /// Its status and outcome if it ends at `now`.
+    /// How the call is judged if it ends at `now`. The call of an HTTP response is OK whatever its HTTP status, so that status
+    /// decides instead. For a TCP connection, a close or a reset by its own programs is the ordinary end.
     fn end(&self, now: Instant) -> CallEnd {
         let facts = lock(&self.facts);
         let is_stream = self.is_stream(&facts);

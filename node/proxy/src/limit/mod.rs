@@ -162,7 +162,8 @@ pub fn client_address(address: IpAddr) -> IpAddr {
 }
 
 /// [`Client::of`] as a key extractor of `tower_governor`: takes the client from the [`Caller`] that authentication attached to
-/// the request. [`RateLimitLayer`] gets the key of each request from it.
+/// the request. [`RateLimitLayer`] gets the key of each request from it. It only adapts `Client::of` to that trait, and adds no
+/// rule: `Limits::charge` and `Limits::charge_caller` charge the same client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByClient;
 

@@ -2,6 +2,8 @@
 //!
 //! Calls that begin within the same second share a slot, which holds that second and the number of calls still in flight. A slot
 //! whose calls have all ended is reused for another second. So starting and ending a call each cost a single addition.
+//!
+//! The metrics export that age, because a call that hangs is in no histogram of durations until it ends.
 
 use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering},

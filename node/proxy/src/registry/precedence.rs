@@ -90,6 +90,7 @@ impl<'a> Precedence<'a> {
         if records.iter().any(|(_, record)| !record.namespaced && claims(record)) {
             records.retain(|(_, record)| !record.namespaced);
         }
+        // Computed again, since the best rank may have been that of a namespace.
         let best_rank = records.iter().map(|(_, record)| rank(record)).max();
         records.retain(|(_, record)| Some(rank(record)) == best_rank);
         // A service that one provider of a pattern describes is also served by the providers that have the same pattern and no

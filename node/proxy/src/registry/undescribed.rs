@@ -2,6 +2,9 @@
 //!
 //! The table has one template for each name and pattern. A call gets a copy with its own path, which is never stored, so callers
 //! cannot grow the table or the metrics.
+//!
+//! A provider's `Coverage` says which methods it accepts: only the methods that it lists (`Listed`), also methods that nobody
+//! lists (`Unlisted`), or, if it has no schema, all methods (`All`).
 
 use super::{
     Endpoint, Method, Process, Table, Timeouts,

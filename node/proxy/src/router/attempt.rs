@@ -1,4 +1,15 @@
 //! A single attempt of a call at one provider, and its outcome for load balancing and the circuit breaker.
+//!
+//! Three readers judge an attempt, and each gets its own verdict:
+//!
+//! | reader | verdict | question |
+//! |---|---|---|
+//! | the balancer | `outcome_for_balancer` | should the endpoint get fewer calls? |
+//! | a deploy | `outcome_for_deploy` | does the new release of a process behind this node work? |
+//! | the metrics of such a process | `code` | with which status did the attempt end? |
+//!
+//! An end for which the endpoint is not to blame is reported to the balancer as `Planned` or `ClientError`, which do not count
+//! against it.
 
 use super::{
     forwarded::ForwardedBody,
@@ -230,6 +241,7 @@ impl Attempt {
         }
         match self.call_kind {
             CallKind::Stream => self.report(CallOutcome::Success),
+            // A call of unknown kind may be a stream that stays open, so from its first data on, it is no load on the endpoint.
             CallKind::Unknown if self.rules.carries_http => {
                 self.provider.state.respond(now(), &self.method, &mut self.endpoint_guard)
             }
@@ -278,7 +290,8 @@ impl Attempt {
         self.report(if is_local_reset(error) { CallOutcome::Cancelled } else { CallOutcome::Reset });
     }
 
-    /// Reports `outcome` to the balancer. After the first outcome, only a reset is still reported.
+    /// Reports `outcome` to the balancer. After the first outcome, only a reset is still reported: a stream succeeds with its
+    /// first data, and may break later.
     fn report(&mut self, outcome: CallOutcome) {
         if self.is_reported && outcome != CallOutcome::Reset {
             return;

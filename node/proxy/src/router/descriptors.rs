@@ -1,4 +1,7 @@
 //! Schemas of services on other nodes: fetched from a provider, verified against the digest in its signed record, and cached.
+//!
+//! A record carries only the digest. This node needs the descriptors themselves to translate JSON calls, and to answer
+//! reflection.
 
 use super::with_deadline;
 use crate::registry::{Endpoint, Method, Registry};

@@ -1,4 +1,7 @@
 //! What would become of calls if some instances were drained, by the same instances and routes that calls follow.
+//!
+//! A deploy asks this (`CheckDrain`) before it drains, to learn whether it would cause downtime. Its token cannot read the
+//! policy, so it could not work that out itself.
 
 use super::{
     RouteSettings, Router,

@@ -1,4 +1,5 @@
-//! Where calls of a method would go, by the code that sends them.
+//! Where calls of a method would go, and why, for `p2pctl rpc explain`. It runs the code that routes real calls, so that the
+//! explanation cannot differ from what they do.
 
 use super::{
     endpoints::{EndpointIndex, Endpoints, Side, Tier},

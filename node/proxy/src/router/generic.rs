@@ -1,4 +1,7 @@
 //! Metrics of generic calls, and the limit on concurrent broadcasts.
+//!
+//! A *generic call* is a unary call that this node makes for a caller without stubs. A *broadcast* makes one such call to each
+//! matching member, so a single request can cause very many calls.
 
 use p2p_telemetry::Metrics;
 use p2p_transport::error::{Fault, Reason};

@@ -1,5 +1,8 @@
 //! Hedging: a further attempt beside attempts that have stalled. This file finds the stalled attempts, and [`Attempts::hedge`]
 //! decides whether a hedge follows.
+//!
+//! An endpoint is *silent* if it does not respond to probes. An attempt there may stay open until its deadline, so no retry would
+//! follow in time. A provider may hedge among its own instances, too, so the entry node *lends* it some of the call's attempts.
 
 use super::{
     endpoints::EndpointIndex,

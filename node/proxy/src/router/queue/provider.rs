@@ -1,4 +1,7 @@
 //! A ticket at its provider: it waits for a slot, which is then reserved for its call.
+//!
+//! A *ticket* stands in for a call that waits at its entry node, because all instances are at `max_concurrent`. The call itself
+//! is not sent to wait here: if this node were lost, nobody could tell whether the call had been processed.
 
 use super::{Queue, reservations::Reservation};
 use crate::{

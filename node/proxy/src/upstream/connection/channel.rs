@@ -1,4 +1,7 @@
 //! The pool of connections to an upstream.
+//!
+//! A connection is *silent* if it stops responding. That may be the fault of the connection alone, as when a firewall has
+//! forgotten it. So a second connection is dialled, and the process is blamed only if that one does not respond either.
 
 use super::{
     dial::{DialError, Dialler},

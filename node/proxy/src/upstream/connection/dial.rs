@@ -1,4 +1,7 @@
 //! Connecting to a process: DNS, TCP or a Unix socket, TLS, and the start of HTTP/2.
+//!
+//! Many servers let a client from loopback in without a password. So connections that carry the calls of clients start at another
+//! address of this host, the *source*.
 
 use super::{
     client_certificate::ClientCertificate,

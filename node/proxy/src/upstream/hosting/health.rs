@@ -1,4 +1,8 @@
 //! Health checks of upstreams.
+//!
+//! A check speaks the protocol of a database, requests the `health_url`, or else does what the setting `health` names. A failure
+//! only describes what was found. The caller decides whether the instance is avoided, or *fenced*: cut off from all calls, as a
+//! database that is no longer the primary must be.
 
 use super::database;
 use crate::{

@@ -215,6 +215,7 @@ impl Hosting {
             adopt_first_check(&mut hosted, first, before.as_ref());
         }
         hosted.upstream.metrics.set_healthy(hosted.problem.is_none());
+        // `start_checks` aborts the task that it finds here, which is the predecessor's.
         hosted.task = before.as_mut().and_then(|before| before.task.take());
         self.start_checks(&mut hosted);
         services.insert(id.clone(), hosted);

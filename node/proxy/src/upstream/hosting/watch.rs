@@ -1,4 +1,7 @@
 //! The task of an upstream: discovers its methods, checks its health, and updates the registry.
+//!
+//! The *lease* here is that of a registration, not that of a deploy: the registration is removed once its process has not
+//! responded for that long.
 
 use super::{
     HostedById, Hosting,
@@ -196,6 +199,7 @@ impl Watch {
         };
         let Upstream { id, settings, channel, .. } = &**upstream;
         hosting.admission.check_granted(id, settings, is_registered)?;
+        // The check also serves as the timer that trims the pool after a burst of calls.
         channel.close_spare();
         let health = self.check(is_in_question).await;
         self.confirm_port(health).await?;

@@ -1,4 +1,9 @@
 //! The rules of leases, without I/O or a clock.
+//!
+//! A deploy holds a *lease* on the processes that it restarts, and the lease ends unless it is renewed. Deploys of one service
+//! take turns, so that they do not drain all its instances at once. Gossip publishes the leases, and each new claim takes a
+//! *ticket*, a number above all that its node knows. The phases are `Claimed` (waits for its turn), `Draining`, `Watched`
+//! (restarted, while other deploys still wait) and `Failed`.
 
 use p2p_proto::v1::{DeployLease, LeasePhase};
 use serde::{Deserialize, Serialize};

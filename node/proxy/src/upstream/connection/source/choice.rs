@@ -1,4 +1,7 @@
 //! The choice of a source address, without I/O.
+//!
+//! Many servers let a client from loopback in without a password. So the node connects to a server on loopback from a network
+//! address of its host, the *source*.
 
 use std::net::IpAddr;
 
