@@ -1,4 +1,4 @@
-//! How the audit log names callers and their actions.
+//! Which calls the audit log records, and how it names their callers.
 
 use super::{
     Caller, Connection,
@@ -14,6 +14,8 @@ pub fn is_audited(path: &str) -> bool {
     match access_of(path) {
         Access::Admin | Access::Minter => true,
         Access::Public | Access::Proven | Access::UserService | Access::Member | Access::Node => {
+            // These methods are not reserved for admins, but are recorded as well: nodes join and renew, a coordinator acts at
+            // another node in its own name, or a CI job obtains a token.
             path.starts_with("p2p.v1.EnrollmentService/")
                 || path == "p2p.v1.RegistryService/ControlNodeService"
                 || path == "p2p.v1.RegistryService/NodeLease"

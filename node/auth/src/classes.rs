@@ -158,6 +158,7 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.TunnelEndService/AwaitRelayedCalls", Access::Node),
     ("p2p.v1.TunnelEndService/ReleaseTunnels", Access::Node),
     ("p2p.v1.UpstreamService/CloseConnections", Access::Node),
+    // `*` matches only user services, so an unlisted built-in method has no row.
     ("*", Access::UserService),
 ];
 

@@ -1,4 +1,8 @@
 //! The response of a node that gets a request which only coordinators serve.
+//!
+//! The refusal lists the addresses of coordinators (*referrals*), so that the client can repeat the request there. A coordinator
+//! has *joined* if it enrolled with a join token and got a CA of its own. That CA cannot vouch for admins, so members accept an
+//! action on an admin's behalf only from a coordinator that the root has certified.
 
 use p2p_gossip::engine::{MemberView, View};
 use p2p_identity::PeerCertificate;

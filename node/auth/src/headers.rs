@@ -20,6 +20,6 @@ pub const TARGET_NODE: HeaderName = HeaderName::from_static("p2p-target-node");
 /// Set by callers: the namespace of the method. For user services, nodes turn it into a prefix of the path.
 pub const NAMESPACE: HeaderName = HeaderName::from_static("p2p-namespace");
 
-/// Set by callers that use a full name: the namespace that the name begins with. Unlike [`NAMESPACE`], any release may ignore
-/// this header.
+/// Set by callers that use a full name: the namespace that the name begins with. The node checks that the service belongs to that
+/// namespace. Unlike [`NAMESPACE`], any release may ignore this header.
 pub const EXPECTED_NAMESPACE: HeaderName = HeaderName::from_static("p2p-expected-namespace");

@@ -1,4 +1,7 @@
 //! The cluster's policy at this node (absent, awaited or active), and the decisions that depend on it.
+//!
+//! *Awaited* differs from *absent*: a node that may merely lack the policy closes its user services, since it could otherwise
+//! admit callers whom the policy denies.
 
 use super::{Access, Caller};
 use p2p_policy::{ActsAs, Allow, Decision, Gate, Policy, Requester, Route, Rule, Rules};

@@ -1,4 +1,7 @@
 //! The address of a caller behind a proxy.
+//!
+//! Limits and logs go by a caller's address, which for all clients of a proxy would be the proxy's. Anybody can send
+//! `X-Forwarded-For`, so the header is read only from the networks in `trusted_proxies`.
 
 use http::{HeaderMap, HeaderName};
 use p2p_config::Network;

@@ -1,4 +1,8 @@
 //! The methods that each [`Right`] grants. The methods keep their access class, so a right widens no other scope.
+//!
+//! A *right* is a permission of an access token that stands for a fixed set of built-in methods: `--view`, `--deploy NAME` or
+//! `--policy` of `p2pctl token issue`. It lets a dashboard or a CI job do its work without an admin's certificate. A *generic
+//! call* is a call of `RpcService`, which carries a call of another method.
 
 use super::Caller;
 use p2p_proto::v1::ServiceState;

@@ -13,7 +13,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How long a peer has to prove another certificate after the root of its last certificate was dropped.
+/// How long a peer has to prove another certificate after the root of its last certificate was dropped. A rotation of the root CA
+/// ends by dropping the old root.
 const ROOT_GRACE: Duration = Duration::from_secs(10);
 
 /// A value that both ends derive from a TLS session, and that no other session has (RFC 9266).
@@ -138,6 +139,7 @@ impl Session {
     /// Runs until the peer's last certificate has expired or `own` no longer trusts it, and then marks the session as expired
     /// for good. The owner of the connection must run it.
     pub async fn monitor(&self, own: &IdentityStore) {
+        // Each new proof restarts the wait, with the expiry of the new certificate.
         let mut proofs = self.peer.subscribe();
         let certificate_expired = async {
             loop {
@@ -148,6 +150,7 @@ impl Session {
                 }
             }
         };
+        // This node's trusted roots change with its identity. The second check sees a certificate that was proved meanwhile.
         let mut identities = own.subscribe();
         let certificate_distrusted = async {
             while identities.changed().await.is_ok() {

@@ -1,4 +1,5 @@
-//! Recognises a member by its id. After a move, its certificate lacks the address that it advertises.
+//! Recognises a member by its id. After the member has moved to another address, its certificate lacks the address that it
+//! advertises, so the usual check of the server's name would fail. `p2pctl doctor` must still reach such a member.
 
 use crate::{
     connection::ConnectOptions,

@@ -1,5 +1,9 @@
 //! The rules of `access:`: who may call which methods. They are checked before the built-in table.
 //!
+//! A rule replaces the built-in decision for its methods, so a careless rule could open a method that controls the cluster, or
+//! lock nodes out. The lists below therefore limit whom a rule may name for which built-in methods, and a rule beyond those
+//! limits is an error of the configuration.
+//!
 //! ```yaml
 //! access:
 //!   - {methods: ["p2p.v1.ClusterService/ListNodes"], allow: [anonymous]}
@@ -29,6 +33,7 @@ pub(crate) const MAX_ALLOWED: usize = 64;
 /// Methods that rules may open to anybody. All other system methods change the cluster or establish trust between its
 /// nodes: a rule can only restrict which admins may call them.
 const PUBLIC_METHODS: [&str; 13] = [
+    // `*` matches only user services.
     "*",
     "grpc.health.v1.Health/*",
     "grpc.reflection.v1.ServerReflection/*",

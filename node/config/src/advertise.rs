@@ -1,4 +1,8 @@
 //! The addresses to advertise, as far as the host itself can determine them.
+//!
+//! A node tells the others at which address to dial it, but usually listens on a wildcard. So it looks up which source address
+//! the system would use towards a *seed* (an entry of `coordinator_addresses`): that address is on a network which leads to the
+//! cluster.
 
 use super::{Config, SeedAddress, SeedHost, resolve::resolve};
 use futures_util::future::join_all;

@@ -1,4 +1,8 @@
 //! Which of the listeners that the cluster's policy declares a node may open. The host keeps control of its ports.
+//!
+//! A *listener* is a port without TLS, through which programs on the host call services. The policy is written elsewhere, so its
+//! listeners may take only the loopback ports in `policy_listener_ports`, and never the address of one of the node's own
+//! listeners or upstreams.
 
 use super::{
     Config, Listener, UpstreamAddress,

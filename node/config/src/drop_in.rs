@@ -1,4 +1,7 @@
 //! Lists and reads the files of the drop-in directory (`node.d/` beside `node.yaml`).
+//!
+//! A *drop-in* is a YAML file that adds items to a few lists of the configuration, so that an application can be deployed without
+//! editing the main file.
 
 use super::{error::Problem, sources::read_text, writers::Writers};
 use std::{

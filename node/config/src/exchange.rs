@@ -1,5 +1,8 @@
 //! The rules of `token_exchange:`, by which a coordinator exchanges OpenID Connect ID tokens for access tokens.
 //!
+//! A CI job thus needs no stored secret. The *issuer* is the service that signs the job's ID token, and the *audience* names whom
+//! that token is meant for, so that a token for another service or cluster is refused.
+//!
 //! ```yaml
 //! token_exchange:
 //!   - issuer: https://token.actions.githubusercontent.com

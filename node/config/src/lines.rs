@@ -1,4 +1,7 @@
 //! The lines of a YAML value's parts, so that an error can point into a list.
+//!
+//! A parsed `Value` has no positions. So the text is parsed a second time into `Lines`, a tree of the same shape, and a *path* of
+//! indices leads to the same part in both trees.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::Spanned;

@@ -62,6 +62,7 @@ impl Listener {
             }
             SeedHost::Ip(ip) => ip.to_canonical() == own,
             SeedHost::Name(_) => {
+                // `localhost` never resolves into the range of addresses that named listeners have.
                 let may_be_localhost = self.listen.ip().is_loopback() && !host_name::is_in_range(own);
                 url.is_loopback() && (may_be_localhost || own.is_unspecified())
             }
@@ -116,7 +117,8 @@ impl Listener {
         self.name.as_ref().is_some_and(|name| name.matches(host))
     }
 
-    /// Whether the listener identifies containers by their bridges.
+    /// Whether the listener identifies containers by their bridges. Containers cannot reach the host's loopback, and with
+    /// `workload` every client has that identity.
     pub fn admits_bridges(&self) -> bool {
         self.workload.is_none() && !self.listen.ip().to_canonical().is_loopback()
     }

@@ -1,5 +1,8 @@
 //! The configuration of a running node, and requests to reload it.
 //!
+//! `RunningConfig` is how other parts of the node see the configuration. It also reports what has become of it on this host: what
+//! could not be opened, and the listeners that the cluster's policy *declares* for this node.
+//!
 //! Signals and API requests take the same path: the loop that runs the node (`app/run.rs`) handles them all.
 
 use super::{Config, Listener, declared::DeclaredListener};

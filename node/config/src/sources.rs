@@ -1,5 +1,8 @@
 //! File, environment and `--set`, read as YAML values with their origins.
 //!
+//! A later source replaces the value of a key. A *drop-in*, a file in `node.d/`, instead appends to a list. Overridden values are
+//! kept, because each must be valid, and every value keeps its *origin*, so that an error can name the line or variable.
+//!
 //! serde-saphyr is the parser because it reports lines, passes on duplicate keys, has a budget against alias bombs and,
 //! with strict booleans, reads `yes` and `on` as text.
 

@@ -1,4 +1,7 @@
 //! Who can write a file: by its own owner and mode, and by those of each folder in which it could be replaced.
+//!
+//! Rules of `token_exchange` grant access tokens, and the folder of drop-ins (`node.d/`) may be open to those who deploy
+//! applications. So a drop-in's rules apply only if nobody but root and the node's user can change that file.
 
 use nix::unistd::geteuid;
 use std::{

@@ -1,4 +1,7 @@
 //! Fetches the keys of an issuer, by way of its discovery document (OpenID Connect Discovery, section 4).
+//!
+//! An *issuer* is a service, such as GitHub Actions, that signs ID tokens for CI jobs. A coordinator needs the issuer's public
+//! keys to verify such a token before it exchanges the token for an access token.
 
 use super::{id_token::shortened, key_cache::Issuer, key_set::KeySet};
 use http::HeaderValue;

@@ -1,4 +1,8 @@
 //! An ID token: its parts, and the claims that every token needs (OpenID Connect Core, section 2).
+//!
+//! An ID token is a JWT in which an *issuer*, such as GitHub Actions, states who a CI job is. The job presents it to get an
+//! access token without a stored secret. Its *audience* (`aud`) names whom it is meant for, so that a token for another service
+//! cannot be used here.
 
 use super::key_set::KeySet;
 use crate::token::{LEEWAY, Parts};
@@ -72,9 +76,11 @@ impl<'a> IdToken<'a> {
         if algorithm.family() == AlgorithmFamily::Hmac {
             return Err(InvalidToken::Algorithm);
         }
+        // `crit` lists extensions that a reader must understand (RFC 7515 § 4.1.11).
         if header.fields.contains_key("crit") {
             return Err(InvalidToken::CriticalExtension);
         }
+        // Only a cluster's own access tokens have such an issuer. This mix-up gets an error of its own.
         if claims.text("iss")?.starts_with("spiffe://") {
             return Err(InvalidToken::AccessToken);
         }

@@ -1,4 +1,8 @@
 //! The public keys of an issuer: a JWK Set (RFC 7517).
+//!
+//! They verify the ID tokens that the issuer, such as GitHub Actions, signs for CI jobs. A token names its key by a *key id*
+//! (`kid`). A key that cannot be used stays in the set with the reason, so that a token which names that key gets a precise
+//! error.
 
 use super::InvalidToken;
 use crate::token::Parts;

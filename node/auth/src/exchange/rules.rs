@@ -1,4 +1,8 @@
 //! Matches the verified claims of an ID token against the rules of `token_exchange`.
+//!
+//! A CI job presents an ID token to get an access token, and the matching rule says which one. The token's *audience* (`aud`)
+//! names whom it is meant for, so that a token for another service cannot be used here. A token may have several audiences, of
+//! which the caller can choose one.
 
 use super::id_token::{Claims, shortened};
 use p2p_config::exchange::ExchangeRule;

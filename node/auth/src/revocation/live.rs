@@ -1,6 +1,8 @@
-//! Open connections, and the certificates and tokens that they depend on.
+//! Open connections, and the certificates and tokens that they depend on. Credentials are checked when a connection or a call
+//! begins, so a revocation has to find the connections that are open already, and close them.
 //!
-//! The *vouchers* of a certificate are the coordinators whose own CAs have issued it or its predecessors.
+//! The *vouchers* of a certificate are the coordinators whose own CAs have issued it or its predecessors. A node id can pass to
+//! another host; the earlier host is then a *former holder* of that id.
 
 use crate::pace::Pace;
 use p2p_identity::PeerCertificate;

@@ -1,4 +1,8 @@
 //! Lookup tables for revocations.
+//!
+//! Gossip spreads revocations as logs of signed entries. Every token and connection is checked against them, so they are indexed
+//! here. The logs also carry statements that revoke no access token, but that every member must hold: uses and revocations of
+//! join tokens, and *notices*, such as that a member is not expected back. An evicted node is also called *banned*.
 
 use super::live::LiveConnections;
 use p2p_gossip::revocation::{MAX_REVOCATIONS, Notice, has_expired};
@@ -149,7 +153,8 @@ impl Revocations {
         tables
     }
 
-    /// A number that rises whenever an entry may have changed.
+    /// A number that rises whenever an entry may have changed. It tells a reader when to recompute what it has derived from the
+    /// tables.
     pub fn version(&self) -> u64 {
         self.read().version
     }

@@ -1,4 +1,8 @@
 //! Revocations on disk: appended to a journal immediately, and merged into the state file from time to time.
+//!
+//! A revocation must be durable before it is acknowledged, and appending is cheaper than rewriting the whole file. A *segment* is
+//! a signed piece of one coordinator's log of revocations. If a file is damaged, the revocations are *incomplete*: the node then
+//! accepts no token and no admin certificate until another node has sent them again.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use p2p_config::FileName;

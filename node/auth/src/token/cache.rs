@@ -1,4 +1,7 @@
 //! The cache of verified tokens. A hit skips the signature, so its key is the whole token, compared in constant time.
+//!
+//! The *generation* rises whenever the verifier clears this cache because its keys have changed. A verification that was under
+//! way at that moment inserts its result with the old generation, so that entry is ignored.
 
 use super::{AccessToken, verifier::CACHE_LIMIT};
 use quick_cache::{Equivalent, Weighter, sync::Cache};

@@ -128,7 +128,7 @@ fn refusal(error: &serde_json::Error, malformed_message: &'static str) -> TokenR
     }
 }
 
-/// A scope's text with each of its globs in the plain form.
+/// A scope's text with each of its globs in the plain form. Releases up to 0.10.0 wrote a glob with a hyphen in an escaped form.
 pub(super) fn unescape_globs(scope: &str) -> String {
     scope.split(' ').map(p2p_types::portable::unescape).collect::<Vec<_>>().join(" ")
 }

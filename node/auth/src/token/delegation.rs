@@ -2,7 +2,8 @@
 //!
 //! A token that issues another token is that token's *minter*. A token's subject is *vouched for* if an admin has chosen it, has
 //! allowed it in the minter's `may_issue`, or if it is the minter's own subject and is vouched for there. Any other subject is
-//! merely the minter's choice, so a policy does not honour it.
+//! merely the minter's choice, so a policy does not honour it. Rules admit tokens by subject, so a minter could otherwise give
+//! itself the access of any subject.
 
 use super::AccessToken;
 use p2p_policy::NameGlob;

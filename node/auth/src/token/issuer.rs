@@ -1,4 +1,7 @@
 //! The coordinator's side: issues tokens with signing keys that the CA certifies.
+//!
+//! Nodes learn a signing key by gossip, and refuse tokens of a key that they do not know. So a key's successor is created early,
+//! and is given time to *spread* before it signs. The old key stays until it expires, because its tokens are still in use.
 
 use super::{
     MAX_TOKEN_BYTES, TYPE,

@@ -1,4 +1,7 @@
 //! Verification of access tokens.
+//!
+//! A token is a JWT that a coordinator has signed; its *compact* text is what the client sends. Checking a signature is too
+//! costly for every call, so verified tokens are cached. Expiry and revocation are checked on every use, also after a cache hit.
 
 use super::{
     LEEWAY, MAX_ISSUED_AHEAD, MAX_MINTERS, MAX_TOKEN_BYTES, TYPE,
@@ -183,7 +186,8 @@ impl Verifier {
         }
     }
 
-    /// Clears the cache, so that every token is verified again. Call it when something is revoked.
+    /// Clears the cache, so that every token is verified again. Call it when the signing keys have changed. A revocation needs no
+    /// clearing, since cached tokens are checked, too.
     pub fn clear_cache(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.cache.clear();

@@ -1,4 +1,8 @@
 //! The connector of a channel: which of its nodes gets the calls. An *entry* is one of the entry nodes in the options.
+//!
+//! All new calls use one connection. An entry that has failed is *suspect*, and is tried last. *Failback* is the return to an
+//! entry that stands earlier in the options. With `monitors_nodes`, a connection is probed when responses are late, and is
+//! *silent* while that probe is overdue, too.
 
 use crate::{
     connection::ConnectOptions,
@@ -164,7 +168,8 @@ impl Entries {
         async move { Ok(EntryConnection { connection: dialler.dial(&options).await?, entry }) }
     }
 
-    /// Opens a new connection to an entry, if the entry reports that it serves `service`.
+    /// Opens a new connection to an entry, if the entry reports that it serves `service`. That keeps calls from returning to a
+    /// node that is stopping, or knows no providers yet.
     fn dial_if_serving(
         &self,
         entry: usize,

@@ -173,6 +173,7 @@ async fn call(
         Entries::record_call(&pool, call.uri().path());
         endpoint = entries.endpoint(&open);
         *sent_to = Some(open.entry);
+        // A tunnelled TCP connection cannot be repeated at another node, so it waits out a short outage.
         if is_tcp {
             open.connection.pinger().tolerate_outages();
         }
@@ -186,6 +187,8 @@ async fn call(
         let (error, unprocessed) = match open.connection.send(request) {
             Ok(response) => match response.await {
                 Ok(response) => {
+                    // `readable` repairs a status that tonic could not decode. `detach_request` lets the request go on if the
+                    // caller drops the response's body.
                     return Ok(readable(response.map(ResponseBody::detach_request)).map(Body::new));
                 }
                 Err(error) => {

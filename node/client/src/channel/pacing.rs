@@ -24,6 +24,7 @@ impl Pacing {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
+        // The body is buffered, so that the request can be cloned for each attempt.
         let request = Request::from_parts(head, Full::new(body.collect().await?.to_bytes()));
         let started = Instant::now();
         loop {

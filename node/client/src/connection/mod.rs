@@ -67,7 +67,7 @@ pub struct ConnectOptions {
     #[doc(hidden)]
     pub timeout: Duration,
     /// Whether the timeout also applies to requests that take a node longer, and otherwise get more time: reloading its files,
-    /// examining itself, dialling a new node back.
+    /// examining itself, dialling a new node back. p2pctl sets it if the user has given a timeout.
     #[doc(hidden)]
     pub strict: bool,
     /// Whether a node that falls silent is left for one of `others` at once, and a failure of all nodes names each cause. It

@@ -1,4 +1,8 @@
 //! Reads the entries of `listeners`.
+//!
+//! Each entry opens a port without TLS on the nodes that it names, through which programs there call services. With `by_name`,
+//! the listener gets a host name below `p2p.internal`. Each name has a loopback address of its own, so that all can share one
+//! port.
 
 use super::{Mention, Reader, Text, line_of, not_missing};
 use crate::{

@@ -1,4 +1,8 @@
 //! Reads the YAML of the cluster's policy, and runs its tests. docs/policy.md explains the keys.
+//!
+//! There are two ways in. `review` reads a new policy strictly. `parse` reads a stored policy, which an earlier release may have
+//! accepted, and which must stay readable. While reading, each name is recorded as a *mention*, so that `warnings.rs` can later
+//! compare it with what the cluster has.
 
 mod listeners;
 pub mod providers;

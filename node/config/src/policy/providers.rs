@@ -1,4 +1,7 @@
 //! The services that a policy grants without saying which nodes may provide them. Any node could take their calls.
+//!
+//! A service is *uncovered* if no entry of `providers` matches it. A change is refused only for the uncovered services that it
+//! adds, so that a stored policy stays editable.
 
 use super::by_line;
 use crate::lines::LineMessage;

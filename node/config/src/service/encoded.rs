@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, num::NonZeroU32, path::PathBuf, time::Duration}
 const HTTP_PREFIX: &str = "http1+";
 /// The option for the scheme of a database. `upstream` itself has `tcp://`.
 const DATABASE: &str = "database";
-/// The settings in `switches`.
+/// The settings in `switches`. Later settings that are true or false go into `options`.
 const SWITCHES: [&str; 3] = ["share_connections", "check_bodies", "standby"];
 /// The settings that are in neither `switches` nor `options`. They have fields of their own, here or in the request around it.
 const OWN_FIELDS: [&str; 14] = [

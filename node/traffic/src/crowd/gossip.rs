@@ -1,5 +1,9 @@
 //! The gossip of the synthetic members with the one real node. They respond to its probes and requests. The members that the node
 //! has dialled last also pass on every change, as its neighbours would.
+//!
+//! A benchmark thus measures one node in a cluster of thousands, without running thousands of nodes. The *seed* is the member at
+//! which the real node joins, and which tells it of all others. A member's *state* is its signed records. A change is pushed as a
+//! *version* only, and the node then requests the state.
 
 use crate::member::Member;
 use anyhow::{Context as _, bail};
@@ -38,6 +42,7 @@ const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 /// Sends messages to the real node, on one stream.
 type Link = mpsc::UnboundedSender<Kind>;
 
+/// The Unix time in milliseconds, rounded down to a whole second.
 pub(crate) fn unix_ms() -> u64 {
     since_epoch(SystemTime::now()).as_secs() * 1000
 }
@@ -118,6 +123,7 @@ impl Crowd {
     }
 }
 
+/// A message with the states of `members`, marked as the response to a request.
 fn response<'a>(members: impl Iterator<Item = &'a Member>) -> Kind {
     let states = members.map(|member| member.state.clone()).collect();
     Kind::States(OwnerStates { states, answer: true, versions: Vec::new() })

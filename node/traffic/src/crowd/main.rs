@@ -1,5 +1,7 @@
 //! Thousands of synthetic members around one real node, for scripts/bench/scale.py. Each has its own certificate, key and port
 //! on loopback. The last one reports a failing instance.
+//!
+//! One thread serves them all, so that the benchmark can measure a node in a large cluster on one machine.
 
 mod gossip;
 mod member;

@@ -1,4 +1,7 @@
 //! A synthetic member: a certificate as a joined worker has it, and signed records.
+//!
+//! The real node verifies what members publish, so the certificate and the signatures are genuine. The services and labels are
+//! made up: no process provides them.
 
 use anyhow::Context as _;
 use aws_lc_rs::digest::{SHA256, digest};

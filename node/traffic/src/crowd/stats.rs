@@ -7,6 +7,7 @@ use tonic::{Request, Response, Status, server::UnaryService};
 /// The method that [`Report`] serves.
 pub(crate) const PATH: &str = "/p2p.v1.InsightService/GetNodeStats";
 
+/// Responds to every request with the same statistics. The real node requests them when it gathers those of the cluster.
 #[derive(Clone)]
 pub(crate) struct Report(pub(crate) Stats);
 

@@ -1,4 +1,8 @@
 //! The rules that let one caller use some methods.
+//!
+//! Only the first matching rule decides, so a *narrower* rule, such as one for a single method, hides the rule of its service.
+//! Allowing a service therefore also adds the caller to its narrower rules, unless they are meant to restrict. The entry
+//! `others:default` leaves unlisted callers to the policy's default, so that a new rule takes nothing from them.
 
 use super::{
     Draft, Methods,

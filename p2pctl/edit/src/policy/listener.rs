@@ -1,4 +1,8 @@
 //! The listeners of a workload's nodes.
+//!
+//! A *workload* is a caller that the policy names by its nodes and its Unix user or bridge. Its programs reach a service through
+//! a *listener*, a port without TLS on their own host, so each of its nodes needs that listener. These edits change the policy's
+//! `listeners`.
 
 use super::{Draft, comma_separated, strings, workload::globs_not_covered};
 use anyhow::{Context as _, Result, bail};

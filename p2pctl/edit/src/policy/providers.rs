@@ -1,4 +1,7 @@
 //! The entry that says which nodes may provide a service.
+//!
+//! Without an entry in `providers`, any node could register the service and take its calls. Only the first entry that covers a
+//! service applies.
 
 use super::{Draft, strings, workload::globs_not_covered};
 use anyhow::Result;

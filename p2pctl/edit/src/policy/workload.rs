@@ -1,4 +1,8 @@
 //! The declaration of a workload: its Unix user, its bridges and its nodes.
+//!
+//! A *workload* is a caller without credentials, which a node recognizes by its Unix user or by the network bridge of its
+//! containers. Rules name only the workload, so a change of its declaration moves all its rights at once. That is why such a
+//! change needs `--replace` or gets a warning.
 
 use super::{Draft, comma_separated, shell_argument, strings, workload_entry};
 use crate::yaml::render::display;
@@ -107,7 +111,8 @@ impl Draft {
         Ok(())
     }
 
-    /// The workloads that may have the same user as the workload `name`: one gives a name and the other a uid.
+    /// The workloads that may have the same user as the workload `name`: one gives a name and the other a uid. The text of the
+    /// policy cannot tell whether those are the same user.
     pub fn possible_namesakes(&self, name: &NodeId) -> Vec<&NodeId> {
         let Some(workload) = self.policy.workloads.get(name.as_str()) else { return Vec::new() };
         let others = self
@@ -171,7 +176,8 @@ impl Draft {
         Ok(Workload { name: existing.name.clone(), nodes, user, interface })
     }
 
-    /// The methods whose rules admit the workload `name`, but not everybody.
+    /// The methods whose rules list the workload `name` or `authenticated`. A rule that lists only `anonymous` is left out, since
+    /// it grants the workload nothing that others lack.
     pub(super) fn granted_methods(&self, name: &NodeId) -> Vec<&MethodGlob> {
         let entries = [workload_entry(name), Allow::Authenticated];
         let rules = self.policy.access.entries().iter().zip(&self.methods);

@@ -1,4 +1,7 @@
 //! The check that an edit loses only the comments of the parts that it removes.
+//!
+//! An edit is verified by parsing its result, but parsed values have no comments, so those are compared here. A *part* is an item
+//! of a list or a field of a mapping.
 
 use super::{
     layout::{BOM, EntryLayout, Layout},

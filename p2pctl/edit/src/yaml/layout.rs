@@ -1,5 +1,9 @@
 //! The byte positions of a configuration's entries in its text.
 //!
+//! An edit replaces only the bytes of one entry, so that the user's comments and formatting stay. In YAML, *block* style has a
+//! line for each item or field, and *flow* style has brackets or braces. An *anchor* (`&name`) marks a value that an *alias*
+//! (`*name`) repeats.
+//!
 //! They come from the parser with which the node reads its file (granit, used by serde-saphyr), so that both agree on what is a
 //! key, a comment or a value.
 

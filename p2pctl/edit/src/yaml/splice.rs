@@ -1,4 +1,8 @@
 //! Changes to an entry in a text: replacing its value, inserting it, or removing it. Everything else stays as it is.
+//!
+//! Writing the parsed document anew would lose the user's comments and formatting. A splice is made from positions alone, and may
+//! be wrong in unusual YAML, so the caller parses the result and tries the next candidate. In *block* style each entry has its
+//! own line; *flow* style has brackets or braces.
 
 use super::{
     layout::{BOM, EntryLayout, Form, Layout, Root},
