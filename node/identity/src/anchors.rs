@@ -1,5 +1,8 @@
 //! This node's current trust bundle, its acceptance rules and its files.
 //!
+//! The *trust bundle* is the signed list of the cluster's root CAs, by which a rotation of the root reaches every node. A node
+//! adopts a bundle in three steps:
+//!
 //! ```text
 //! 1. ssl_ca_cert_file      the bundle's roots, and the standalone certificates that were listed there
 //! 2. trust_bundle.json     the signed bundle, to pass on; a lower serial is never accepted again
@@ -103,7 +106,8 @@ impl Anchors {
         self.changes.subscribe()
     }
 
-    /// Notifies all [subscribers](Self::subscribe) that there is something to publish.
+    /// Wakes the subscribers although the serial is unchanged. Call it after our own certificate was reissued, so that the new
+    /// certificate is published.
     pub fn touch(&self) {
         self.changes.send_modify(|_| {});
     }

@@ -1,5 +1,6 @@
-//! Bans: nodes that were evicted, and former holders of an id that was handed over. Certificates of evicted nodes, and
-//! certificates that their CAs issued, are not trusted.
+//! Bans: nodes that were evicted, former holders of an id that was handed over to a new host, and revoked admins. Their
+//! certificates are not trusted, nor are those with an evicted *voucher*: a coordinator whose CA issued the certificate or a
+//! predecessor.
 
 use super::PeerCertificate;
 use arc_swap::ArcSwap;
@@ -9,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-/// The evicted nodes and handed-over ids, each set replaced as a whole. All clones share the sets, so certificate
+/// The evicted nodes, handed-over ids and revoked admins, each set replaced as a whole. All clones share the sets, so certificate
 /// verification follows every change. The sets are empty at first, and survive reloads of certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Bans {
@@ -71,7 +72,8 @@ impl Bans {
         self.banned_node_of(&PeerCertificate::parse_chain(chain).ok()?)
     }
 
-    /// The banned node that a certificate depends on: its holder if it was evicted or has lost its id, or an evicted voucher.
+    /// The banned node that a certificate depends on: its holder if it was evicted, has lost its id or is a revoked admin, or
+    /// else an evicted voucher.
     pub fn banned_node_of(&self, certificate: &PeerCertificate) -> Option<NodeId> {
         let id = &certificate.spiffe;
         // A certificate is void if it predates the revocation of its admin, or the handover of its id.

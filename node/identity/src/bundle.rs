@@ -27,7 +27,7 @@ pub(crate) const MAX_BODY_LEN: usize = 64 * 1024;
 /// The prefix of the signed message.
 const SIGNATURE_CONTEXT: &[u8] = b"p2p.v1.TrustBundle\0";
 
-/// Why a bundle was rejected. The current trust is unchanged.
+/// Why a bundle was not adopted. After `State` and `Identity`, the new roots are on disk, but not loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleError {
     /// The bundle does not decode, or is not well-formed.

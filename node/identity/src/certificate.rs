@@ -74,8 +74,9 @@ pub struct PeerCertificate {
     /// after verification, also the coordinators whose CAs are in its chain.
     pub vouchers: Vec<NodeId>,
     /// When a worker obtained its id: the start of its first certificate, of which this certificate is a renewal. After a
-    /// handover, it is always later than the former holder's, even in the future if a clock was ahead. For an admin,
-    /// when the certificate was issued, or else its start. For other roles, whose ids cannot be handed over this way, the end of time.
+    /// handover, it is always later than the former holder's, even in the future if a clock was ahead. For an admin, when the
+    /// certificate was issued, or else its start. For other roles, whose ids cannot be handed over this way, the end of time. A
+    /// handover, or the revocation of an admin, voids the certificates with an earlier time.
     pub held_since: UnixTime,
     /// The holder's public key: a DER SubjectPublicKeyInfo (RFC 5280 § 4.1.2.7).
     pub public_key: Vec<u8>,

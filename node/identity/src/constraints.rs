@@ -1,4 +1,5 @@
-//! What nodes will accept from a CA. A company's CA may be limited to some names (RFC 5280 § 4.2.1.10).
+//! What nodes will accept from a CA. A company's CA may be limited to some names (RFC 5280 § 4.2.1.10), and nodes refuse a whole
+//! certificate for one forbidden name. So a CA verifies each leaf as nodes would, before it hands the leaf out.
 
 use super::{certificate, signatures, trust::Usage};
 use p2p_types::Role;

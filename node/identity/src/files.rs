@@ -137,6 +137,8 @@ pub fn generate(request: &GenerateRequest, now: UnixTime) -> Result<Vec<PathBuf>
         }
         push_pair(&mut files, &request.out, node.as_str(), issue(&leaf)?, request.force);
     }
+    // A start mark records that a node has run. With the mark of an earlier cluster, the first start in the new cluster would be
+    // taken for a loss of state.
     if is_new_cluster {
         for (node, _) in &request.nodes {
             let [cert, _key] = cert_and_key_paths(&request.out, node.as_str());

@@ -46,8 +46,8 @@ pub(super) fn vouchers_oid() -> Vec<u64> {
     ARC.into_iter().chain([4]).collect()
 }
 
-/// The extension in a worker's leaf: an INTEGER, the Unix time at which the holder obtained its id. Absent if that is when
-/// the leaf's validity begins.
+/// The extension in the leaf of a worker or an admin: an INTEGER, the Unix time at which the worker obtained its id, or the
+/// admin's certificate was issued. If it is absent, that time is the start of the leaf's validity.
 pub(super) fn held_since_oid() -> Vec<u64> {
     ARC.into_iter().chain([5]).collect()
 }

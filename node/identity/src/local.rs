@@ -206,7 +206,7 @@ impl NodeIdentity {
         schedule::renewal_time(&self.certificate, &self.chain[0])
     }
 
-    /// TLS for dialling nodes of our cluster without presenting a certificate, because ours has expired.
+    /// TLS for dialling nodes of our cluster without presenting a certificate, as when ours has expired. It resumes no session.
     ///
     /// # Errors
     ///
@@ -215,7 +215,7 @@ impl NodeIdentity {
         tls::anonymous_client_config(self.trust())
     }
 
-    /// TLS for the listener: client certificates optional, verified if presented; ALPN `h2`, `http/1.1`.
+    /// TLS for accepting connections, with all key exchange groups: client certificates are optional, and verified if presented.
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.server.complete)
     }

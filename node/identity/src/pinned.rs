@@ -72,6 +72,7 @@ impl PinnedCoordinator {
             .dangerous()
             .with_custom_certificate_verifier(self.clone())
             .with_no_client_auth();
+        // `CLUSTER_ALPN` requests the cluster's certificate, even if the coordinator has a public one for the dialled name.
         config.alpn_protocols = vec![b"h2".to_vec(), p2p_types::CLUSTER_ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Arc::new(config))

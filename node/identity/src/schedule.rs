@@ -20,7 +20,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60 * 60);
 /// suspended.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// When a certificate was issued, undoing the backdating.
+/// When a certificate was issued, undoing the backdating. A certificate whose whole validity is no longer than `BACKDATE` is
+/// taken as not backdated.
 fn issued_at(certificate: &PeerCertificate) -> u64 {
     let issued = certificate.not_before.as_secs().saturating_add(BACKDATE.as_secs());
     if issued < certificate.not_after.as_secs() { issued } else { certificate.not_before.as_secs() }
@@ -42,8 +43,8 @@ pub(crate) fn renewal_time(certificate: &PeerCertificate, der: &[u8]) -> UnixTim
     UnixTime::since_unix_epoch(Duration::from_secs(issued_at(certificate)) + after)
 }
 
-/// How long to wait after a failed attempt when `time_left` of the certificate's lifetime remains; `jitter` (0 to 1) spreads
-/// nodes that failed together.
+/// How long to wait after a failed attempt, when the certificate expires in `left`. `jitter` (0 to 1) spreads nodes that failed
+/// together.
 pub fn retry_delay(left: Duration, jitter: f64) -> Duration {
     (left / RETRY_DIVISOR).mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0).clamp(RETRY_MIN, RETRY_MAX)
 }

@@ -34,7 +34,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     p2p_transport::tls::provider()
 }
 
-/// A node's two server configurations, which differ only in their key exchange groups.
+/// A node's two server configurations, which differ only in their key exchange groups. There are two because rustls would prefer
+/// P-384, and so cost most clients a second round trip.
 #[derive(Debug)]
 pub(super) struct ServerConfigs {
     /// Without P-384.
@@ -55,8 +56,8 @@ impl ServerConfigs {
     }
 }
 
-/// The server configurations. Client certificates are optional, but must be of our cluster if presented. ALPN `h2`,
-/// `http/1.1` and `http/1.0`.
+/// The server configurations. Client certificates are optional, but must be of our cluster if presented. ALPN `GOSSIP_ALPN`,
+/// `h2`, `http/1.1` and `http/1.0`.
 ///
 /// Session tickets are encrypted with keys that both share (rotated every 6 h), so replacing the two configurations ends the
 /// resumption of sessions that were verified with older trust. A resumed session is not verified again: code that

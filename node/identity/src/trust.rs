@@ -112,8 +112,10 @@ pub enum TrustError {
         /// The coordinator whose CA issued it.
         coordinator: NodeId,
     },
-    /// The holder was evicted or has lost its id, or a coordinator was evicted whose CA issued the certificate or a
-    /// predecessor. Everything else is in order, except possibly the validity period.
+    /// The holder was evicted, has lost its id or is a revoked admin, or a coordinator was evicted whose CA issued the
+    /// certificate or a predecessor. The chain leads to a trusted root, but nothing is known about the later checks: whether the
+    /// issuer may vouch for the holder, the signature of a message, and the validity period. A caller that makes an exception to
+    /// a ban must therefore verify again without the bans.
     #[error(
         "{0} was evicted from the cluster, or its id was given to another host, or it is a revoked admin: its \
          certificate, and those that its CA issued, are no longer valid"
@@ -304,7 +306,8 @@ impl Trust {
         }
         let leaf = CertificateDer::from(leaf.as_ref());
         let intermediates: Vec<_> = intermediates.iter().map(|c| CertificateDer::from(c.as_ref())).collect();
-        // Clamped to the leaf's validity period, which `check_period` checks later.
+        // The path is validated at a time within the leaf's validity period, so that an expired leaf does not hide other errors.
+        // `check_period` checks the period later.
         let at = now.clamp(peer.not_before, peer.not_after.max(peer.not_before));
         match self.validate_path(&leaf, &intermediates, usage, at) {
             Ok(issuers) => self.check_issuers(&issuers, &leaf, peer),
@@ -316,7 +319,8 @@ impl Trust {
     }
 
     /// Checks the CAs between leaf and root: they must be for our cluster, coordinators' own CAs may not vouch for
-    /// other coordinators or admins, and no node that the certificate depends on may be banned.
+    /// other coordinators or admins, and no node that the certificate depends on may be banned. If the last two both fail, the
+    /// ban is reported.
     fn check_issuers(
         &self,
         issuers: &[CertificateDer<'_>],

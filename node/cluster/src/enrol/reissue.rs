@@ -45,6 +45,7 @@ pub struct CaRenewer {
 impl CaRenewer {
     /// Runs until the node shuts down.
     pub async fn run(self) {
+        // A new trust bundle may have another issuing root, so it ends the delay below.
         let mut trust = self.anchors.subscribe();
         let this = Arc::new(self);
         loop {

@@ -1,5 +1,8 @@
-//! The state of enrolment: a coordinator's join tokens and the newest certificate of each node, durable before any
-//! response is sent; and where a joined node found its coordinator. Every call that changes something blocks on the disk.
+//! The state of enrolment: a coordinator's join tokens and the newest certificate of each node, durable before any response is
+//! sent; and where a joined node found its coordinator. The same file holds a coordinator's keys that sign access tokens. Every
+//! call that changes something blocks on the disk.
+//!
+//! The newest certificates let a coordinator refuse a renewal with an older key, which may be a stolen copy.
 
 use super::{
     observed::ObservedCertificates,

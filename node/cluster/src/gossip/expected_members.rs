@@ -1,4 +1,7 @@
 //! Keeps the list of expected members up to date, and on disk.
+//!
+//! A node *expects* each member that it has seen, unless that member is ephemeral, retired or evicted. The view is not stored, so
+//! without this list nobody would miss a host that stays off after a power cut.
 
 use p2p_auth::revocation::Revocations;
 use p2p_gossip::engine::{View, expectations, expectations::Expectations, expected::ExpectedMembers};

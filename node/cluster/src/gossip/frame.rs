@@ -1,4 +1,7 @@
 //! Encoding and decoding of gossip messages.
+//!
+//! A `History` holds the last compressed messages of one direction of a stream, as the dictionary for the next message. Both ends
+//! keep one, so frames must be read in the order in which they were sealed.
 
 use super::metrics::{FrameSize, kind_label};
 use bytes::Bytes;

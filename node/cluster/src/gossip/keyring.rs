@@ -1,4 +1,8 @@
-//! Signing and verification of records with this node's identity.
+//! Signing and verification with this node's identity, for the gossip engine, which has no cryptography of its own.
+//!
+//! `verify` is for records, whose certificate must be valid now. `verify_at` is for revocations and the policy, which outlive
+//! their signer's certificate. Each makes one exception to the bans. `Banned` is reported before the issuer's authority, the
+//! signature and the validity period are checked, so both then verify again without the bans.
 
 use bytes::Bytes;
 use p2p_gossip::record::{Keyring, Signer};

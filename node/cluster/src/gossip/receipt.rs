@@ -1,4 +1,5 @@
-//! Eviction receipts: every live member is notified of an eviction directly, and confirms that it enforces the eviction.
+//! Eviction receipts: every live member is notified of an eviction directly, and confirms that it enforces the eviction. Gossip
+//! would deliver the eviction too, but could not report to the admin which members still admit the evicted node.
 
 use super::{
     command::RevokeRequest,
@@ -65,8 +66,9 @@ impl Receipt {
 }
 
 impl Gossip {
-    /// [`Self::revoke`] for an eviction that also bans `dependants`. Nobody gossips with them afterwards, so they are notified
-    /// over connections from before the ban. Otherwise they would go on admitting the evicted node.
+    /// [`Self::revoke`] for an eviction that also bans `dependants`, the members whose certificates depend on the evicted
+    /// coordinator's CA. Nobody gossips with them afterwards, so they are notified over connections from before the ban.
+    /// Otherwise they would go on admitting the evicted node.
     ///
     /// # Errors
     ///

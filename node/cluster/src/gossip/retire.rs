@@ -1,4 +1,7 @@
 //! Signs the retirements that members announce, at a coordinator.
+//!
+//! A member *retires* when it leaves for good, so that other nodes stop expecting it. Its announcement lasts only a day, but the
+//! signed entry in the revocation log also reaches a node that was away for longer.
 
 use super::{Gossip, RevokeRequest};
 use p2p_gossip::engine::retirement::Retirements;

@@ -1,4 +1,5 @@
-//! Clock skew between this node and others, measured by their hellos.
+//! Clock skew between this node and others, measured by their hellos. It is exported as a metric, and a peer with little skew
+//! confirms this node's clock, by which revocations expire.
 
 use p2p_proto::v1::Hello;
 use p2p_types::unix::unix_ms;

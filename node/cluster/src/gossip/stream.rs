@@ -1,4 +1,7 @@
 //! One gossip stream: a hello each way, then frames both ways until either side ends it.
+//!
+//! Messages compress poorly one by one, but resemble each other. So if both hellos offer it, each direction keeps a *history* of
+//! its last messages as the dictionary for compression.
 
 use super::{
     command::{Command, Commands},

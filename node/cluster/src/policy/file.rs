@@ -1,4 +1,5 @@
-//! The policy on disk.
+//! The policy on disk. A node that has had a policy but cannot read it *closes*: it refuses calls to its user services until a
+//! member sends the policy again.
 
 use super::history::History;
 use base64::{Engine as _, engine::general_purpose::STANDARD};

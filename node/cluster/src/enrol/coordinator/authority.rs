@@ -1,4 +1,5 @@
-//! This coordinator's CA, and the CAs that it certifies for other coordinators.
+//! This coordinator's CA, and the CAs that it certifies for other coordinators. Each coordinator that joins gets its own CA below
+//! the root, because holders of a shared key could not be evicted separately.
 
 use super::super::{refusal::EnrolRefusal, token::Redemption};
 use p2p_identity::{

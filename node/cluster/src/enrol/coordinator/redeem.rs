@@ -1,4 +1,8 @@
 //! Redeeming a join token: verifies the request, dials the node back, then issues and records the certificate.
+//!
+//! The dial comes before the token is used, so a node whose port is closed can try again with the same token. A *handover* gives
+//! a worker's id to a new host. It voids the certificates of former holders, which have an earlier `held_since`: the time at
+//! which the holder obtained the id.
 
 use super::{Enrolment, authority, blocking, certify, holds_id, reuse, sanitize};
 use crate::enrol::{
@@ -118,7 +122,8 @@ impl Enrolment {
         blocking(move || Some(this.store().find(&id)?.node_pattern.is_some())).await.ok()?
     }
 
-    /// Checks, for the bearer of a token, whether redeeming the token would replace the key of a node.
+    /// Checks, for the bearer of a token, whether redeeming the token would replace the key of a node. `p2pctl join` asks this on
+    /// a host that has joined already, and then fails, since it would leave the old key in place.
     ///
     /// # Errors
     ///

@@ -1,7 +1,9 @@
 //! Reissuing a node's certificate for a new key: renewal before it expires, recovery afterwards.
 //!
-//! Both copy id, role, grant and names from the node's existing certificate. From the request, they use only a verified
-//! key and the sender's address. So a node keeps what its token granted, and cannot extend it.
+//! Both copy id, role, grant and names from the node's existing certificate. From the request, they use only a verified key and
+//! the sender's address. So a node keeps what its token granted, and cannot extend it.
+//!
+//! A key is *superseded* once its id has a newer certificate for another key. It is then refused, since it may be a stolen copy.
 
 use super::{Enrolment, blocking, certify, lock};
 use crate::enrol::{
@@ -73,8 +75,8 @@ impl Enrolment {
         };
         let mut label = "renewed";
         let mut result = self.charge_and_issue(request.from, presented, attempt(NewerKey::MayBeInUse)).await;
-        // A host that was restored from a snapshot presents a superseded key, and gets a second attempt if the newer key is
-        // lost.
+        // A host that was restored from a snapshot presents a superseded key, and gets a second attempt if the newer key is lost.
+        // The first attempt has consulted the other coordinators already.
         if let (Err(EnrolRefusal::Superseded(_)), Some(presented)) = (&result, presented)
             && let Some(until) = self.workers.lost_until(presented).await
         {

@@ -1,4 +1,5 @@
-//! Replaces the root CA without an outage, driven by the coordinator that holds the root's key.
+//! Replaces the root CA without an outage, driven by the coordinator that holds the root's key. Each step publishes a *bundle*:
+//! the signed, numbered list of trusted roots, of which the first issues certificates.
 //!
 //! ```text
 //! spreading   bundle n   {old, new}   until every member trusts both

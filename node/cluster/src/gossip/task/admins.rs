@@ -45,7 +45,9 @@ impl RevokedAdmins {
         &self.all
     }
 
-    /// The revocations that have taken effect by `unix_s`, and that only other coordinators have signed.
+    /// The revocations that have taken effect by `unix_s`, and that only other coordinators have signed. This node signs them
+    /// too, so that they outlast their signer. A revocation with a future time must wait, since `add` would cut that time
+    /// down to the time of signing.
     pub(super) fn unsigned(&self, unix_s: u64) -> Vec<Notice> {
         let mut unsigned = Vec::new();
         for (name, before) in &self.all {

@@ -1,4 +1,5 @@
-//! States that wait to be verified. A snapshot has hundreds of signatures, and probes must not wait behind them.
+//! States that wait to be verified. A *state* is the signed records of one node, and a *snapshot* is a message with the states of
+//! many nodes. A snapshot has hundreds of signatures, and the probes of failure detection must not wait behind them.
 
 use crate::gossip::inbox::InboxPermit;
 use p2p_proto::v1::{OwnerStates, gossip_message::Kind};

@@ -1,4 +1,8 @@
 //! Gossip streams with other nodes: opening, closing and sending.
+//!
+//! A *link* is the sending half of a stream. The engine names the peers to send to; its *active view* is the few members that it
+//! probes regularly. Most dials wait for the engine's *budget* of dials, and only urgent dials bypass it. An *outbound-only* peer
+//! has no public address, and is reached through another member, its *relay*, or on a shared LAN.
 
 use crate::gossip::{
     command::{Command, Commands},

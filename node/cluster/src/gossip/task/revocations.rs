@@ -316,6 +316,8 @@ impl Enforcer {
         self.batches.batches_since_tidy = 0;
         let unix_ms = unix_ms();
         let identity = self.identity.current();
+        // The wall clock may have been ahead from the start, and must not expire revocations until a peer confirms it. Only the
+        // first call has an effect.
         engine.doubt_clock(now, unix_ms / 1000);
         // If the clock lies outside the validity of the node's own certificate, it is likely wrong and expires nothing.
         let is_clock_plausible = identity.certificate().is_valid_at(UnixTime::now());

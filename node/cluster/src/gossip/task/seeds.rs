@@ -168,7 +168,8 @@ impl Seeds {
         self.start_round(targets, live_addresses);
     }
 
-    /// Draws the saved addresses to dial in this round. Nodes take turns at that, unless a coordinator is absent.
+    /// Draws the saved addresses to dial in this round. They are of two kinds: those of recent members, and those of members that
+    /// the view has forgotten. Nodes take turns at dialling them, unless a coordinator is absent.
     fn sample_remembered(
         &self,
         engine: &Engine,
