@@ -183,7 +183,7 @@ fn read_bounded(path: &Path) -> io::Result<Contents> {
     Ok(if bytes.len() as u64 > MAX_FILE_LEN { TOO_LARGE } else { Contents::Bytes(bytes) })
 }
 
-/// Returns the state, and the fields that `T` does not know.
+/// Returns the state, and the fields that `T` does not know. The known fields are found by serializing the state again.
 fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<(T, Map<String, Value>), String> {
     let mut object: Map<String, Value> =
         serde_json::from_slice(bytes).map_err(|error| format!("it is not a JSON object: {error}"))?;

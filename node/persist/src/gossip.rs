@@ -1,5 +1,8 @@
 //! The durable state of gossip: the epoch, which rises at each start of the node and is on disk before anyone sees it;
 //! and the last addresses of other members, so that a restarted node finds them even if every seed is gone.
+//!
+//! The file also has the *expected* members, which are neither ephemeral, retired nor evicted. Records are not stored, so without
+//! this list nobody would miss a host that stays off after a power cut.
 
 use super::{Loaded, PersistError, StateDirectory, StateFile};
 use arc_swap::ArcSwap;

@@ -41,7 +41,8 @@ pub struct Journal {
     file: File,
     /// The length of the valid part of the file, in bytes.
     len: u64,
-    /// Whether the file may contain further bytes, or lack its header.
+    /// Whether the file may contain bytes beyond `len`, or lack its header. It is set before each change, and cleared once that
+    /// is on disk.
     torn: bool,
 }
 

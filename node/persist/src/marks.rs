@@ -1,5 +1,8 @@
 //! Empty files in a state directory that say how its node belongs to the cluster. `p2pctl` creates them, too, without the
 //! directory's lock.
+//!
+//! An *ephemeral* node has joined with a token for a name pattern, and nobody misses it once it has stopped. A *permanent* node
+//! is expected back until it *retires*, which `p2pctl leave` requests.
 
 use crate::owner;
 use std::{
@@ -8,7 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The marks of a join, each with whether it has made the node ephemeral. A node without such a mark is permanent.
+/// The marks of a join, each with whether it has made the node ephemeral. A node without such a mark is permanent. A coordinator
+/// of an earlier release did not say, which leaves `joined_undeclared`.
 const JOINED: [(&str, Option<bool>); 3] =
     [("joined_ephemeral", Some(true)), ("joined_undeclared", None), (PERMANENT, Some(false))];
 const PERMANENT: &str = "joined_permanent";

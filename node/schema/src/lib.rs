@@ -11,11 +11,12 @@
 //! | `editions` | rewriting .proto files in an edition as proto2 or proto3 |
 //! | [`json`] | conversion between proto3 JSON and encoded messages |
 //! | `any` | the kinds of `google.protobuf.Any` that prost-reflect lacks |
+//! | `non_finite` | NaN and the infinities in JSON |
 //! | `details` | the details of a gRPC error, and their standard types |
 //! | `outline` | the services in a descriptor set, without reading the rest |
 //! | [`cache`] | schemas of other nodes |
 //!
-//! Schemas are fetched in `router/descriptors.rs`.
+//! `router/descriptors.rs` of `p2p-proxy` fetches the schemas of other nodes.
 
 mod any;
 pub mod cache;

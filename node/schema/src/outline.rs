@@ -1,4 +1,6 @@
 //! The services in an encoded `google.protobuf.FileDescriptorSet`. Messages and comments, which are nearly all of it, are skipped.
+//!
+//! This lists the methods of a built-in service without building its pool of descriptors, which would slow down a node's start.
 
 use super::{SchemaError, descriptors::unreadable};
 use p2p_types::method::{Idempotency, MethodInfo, MethodPath, ServiceName, StreamingKind};

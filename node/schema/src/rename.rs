@@ -1,4 +1,6 @@
 //! Renames an encoded `FileDescriptorProto` and its imports. Decoding it with prost would lose its custom options.
+//!
+//! Clients of reflection keep files by name, so unrelated files with the same name must be served under different names.
 
 use bytes::Bytes;
 use prost::Message;

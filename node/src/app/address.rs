@@ -1,5 +1,8 @@
 //! Keeps up to date how other nodes reach this node: its relays and its local address if it is outbound-only, otherwise its
 //! address.
+//!
+//! An *outbound-only* node accepts no connections from beyond its LAN. It stays connected to *relays*, which pass calls on to it;
+//! only the nodes on its LAN dial its *local address*.
 
 use super::publish::Publisher;
 use p2p_cluster::gossip::Gossip;
@@ -18,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of members towards which the routes are looked up.
 const SAMPLED_MEMBERS: usize = 4;
 
-/// Keeps the node reachable for as long as it runs.
+/// Keeps the node reachable for as long as it runs. An address that is configured or bound explicitly cannot change, so the node
+/// then only checks whether others can dial it.
 pub(super) async fn stay_reachable(
     config: Config,
     listening: SocketAddr,
@@ -63,6 +67,7 @@ async fn follow_host_address(
     gossip: &Gossip,
 ) {
     loop {
+        // `check_dialable` never returns, so only a new address ends this wait. The next round begins the check anew.
         let address = tokio::select! {
             () = gossip.pool().clone().check_dialable() => return,
             address = next_address(listening, on_one_host, publisher, gossip) => address,

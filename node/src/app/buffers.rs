@@ -1,4 +1,7 @@
 //! The memory budget for data that waits for its reader: its size, and its metrics.
+//!
+//! The budget (`buffer_max_bytes`) is shared by the whole process. It limits flow-control windows, so that slow readers cannot
+//! use up the node's memory.
 
 use p2p_config::Config;
 use p2p_telemetry::Metrics;

@@ -116,7 +116,8 @@ impl NodeBuilder {
         self.start_announcing(&AtomicBool::default()).await
     }
 
-    /// Starts the node, and sets `is_visible` before other nodes can hear of it. From then on, each wait is bounded.
+    /// Starts the node, and sets `is_visible` before other nodes can hear of it. From then on, a stop must let the start finish,
+    /// since a member that exits without leaving looks as if it had crashed. Each later wait is bounded.
     pub(super) async fn start_announcing(self, is_visible: &AtomicBool) -> Result<Node, StartError> {
         let Self { config, services, join, accept_state_loss, reload_source, parked } = self;
         // Only a daemon gets call threads by default. Compiled-in services may block, or rely on work stealing; an embedding

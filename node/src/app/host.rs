@@ -88,7 +88,8 @@ impl HostSetup {
         }
     }
 
-    /// Loads the table at first, after a failure, and when a connection has arrived without its mark.
+    /// Loads the table at first, after a failure, and when a connection has arrived without its mark. An unmarked connection
+    /// suggests that somebody has flushed the table.
     async fn repair_table(&self, last: &mut Option<Attempt>, deadline: Instant) -> Response {
         if let Some(last) = last
             && !last.may_be_repeated()

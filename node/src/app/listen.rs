@@ -1,4 +1,4 @@
-//! The listeners of a node, and their security.
+//! Opens a node's port and its local socket, and chooses how their connections are secured.
 
 use super::error::StartError;
 use crate::server::{LocalSocket, Security};

@@ -40,7 +40,8 @@ pub(super) struct AllListeners {
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
     taken: TakenPorts,
-    /// The addresses at ::1 that listeners on `localhost` could not get.
+    /// The addresses at ::1 that listeners on `localhost` could not get. They are not tried again until a reload, since that
+    /// could take an address from a server that is restarting.
     second_sockets_failed: Mutex<BTreeSet<SocketAddr>>,
     host: HostSetup,
 }
@@ -128,6 +129,7 @@ impl AllListeners {
         let addresses = open_addresses(&declared);
         self.upstreams.set_own_addresses(bound.addresses(), config.listen_socket.clone());
         open(bound);
+        // systemd keeps listening sockets across restarts. Until the policy is known, it keeps all that the policy may declare.
         fdstore::retain(config, entries.is_some().then_some(&addresses));
         self.record(declared);
     }

@@ -1,4 +1,6 @@
 //! The name of a node that has `node_id_from_certificate`.
+//!
+//! The name is added as an override, like `--set node_id=NAME`, so that the start and every reload read the same name.
 
 use p2p_cluster::enrol::JoinSource;
 use p2p_config::{Config, ConfigFile, GivenBy, keys};

@@ -125,7 +125,8 @@ impl Node {
         &self.handles.metrics
     }
 
-    /// Starts to follow the cluster's keys for verifying access tokens.
+    /// Starts to follow the cluster's keys for verifying access tokens. The node also publishes the *orphaned* keys, which their
+    /// coordinator no longer publishes, for nodes that start later.
     pub(super) fn follow_signers(&mut self, file: SignerFile) {
         let verifier = self.handles.parts.auth.verifier().clone();
         let identity = self.handles.publisher.identity.clone();

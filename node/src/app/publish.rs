@@ -1,4 +1,7 @@
 //! Publication of the node's own records, and the certificates in them.
+//!
+//! A *token signer* is a coordinator's key that signs access tokens, published as its certificate. A signer is *orphaned* if its
+//! coordinator no longer publishes it. Another member then does, so that nodes that start later can still verify its tokens.
 
 use super::parts::Parts;
 use bytes::Bytes;

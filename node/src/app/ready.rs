@@ -40,8 +40,8 @@ fn current_view(gossip: &Gossip) -> Arc<View> {
     gossip.view().borrow().clone()
 }
 
-/// Whether the node need not expect to meet a member. `wait`, which also governs the wait for a policy, tells whether the node
-/// has a cluster to dial.
+/// Whether the node need not expect to meet a member: it has nobody to dial, or all its seeds have failed. `wait`, which also
+/// governs the wait for a policy, tells whether the node has a cluster to dial.
 fn expects_no_member(gossip: &Gossip, registry: &Registry, wait: PolicyWait) -> bool {
     match wait {
         // The node has nobody to dial, but outbound-only members would dial it. So it expects a member if other nodes have

@@ -207,6 +207,7 @@ impl LiveConfig {
         let listeners = &self.parts.listeners;
         // A reload may give a listener a problem.
         let mut reloaded = self.config.subscribe();
+        // The loop ends only if a sender is gone. Its last timer repeats the check of the host, which others may change.
         let follow = async {
             loop {
                 let applied = self.applied.lock().await;
@@ -347,6 +348,7 @@ impl LiveConfig {
         let mut prepared = self.read(load, &applied).await?;
         let log = with_read_timeout(self.open_log(&mut prepared)).await?;
         let listeners = self.bind(&mut prepared);
+        // `read` has checked the issues of the preflight; opening the log and the listeners may have added more.
         applied.refuse_new_issues(&mut prepared, &self.config())?;
         // If the disk responds after the timeout, the certificates may still take effect. That is harmless: they were checked.
         let certificates = with_read_timeout(self.parts.publisher.reload()).await??;

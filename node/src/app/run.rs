@@ -161,6 +161,7 @@ async fn serve(
             part = node.broken() => return Err(StartError::Broken { part }),
         };
         let mut reload = pin!(reload(&node, file, log, request));
+        // A slow disk may hold up the reload, so the watchdog and the signals are served meanwhile.
         let stopped = loop {
             tokio::select! {
                 () = &mut reload => break false,

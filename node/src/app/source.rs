@@ -1,4 +1,7 @@
 //! What the upstreams must know of this node to choose the address from which they connect to servers on loopback.
+//!
+//! Many servers trust clients from loopback, and the node must not lend that trust to callers on other hosts. So it connects from
+//! the host's own address, unless the whole cluster *lives on loopback*.
 
 use super::{reload::Reloadable, state};
 use p2p_config::{Config, advertise, service::SourceAddress};
@@ -56,6 +59,7 @@ fn advertised(config: &Config, parts: &Reloadable) -> Vec<IpAddr> {
     }
 }
 
+/// The addresses of a few other members that are not on loopback.
 fn members_off_loopback(parts: &Reloadable) -> Vec<SocketAddr> {
     let view = parts.local.gossip.view();
     let view = view.borrow();

@@ -246,6 +246,7 @@ impl StartingNode {
         known_signers: &[Chain],
     ) -> DataPlane {
         let Self { config, identity, id, cluster, revocations, pool, metrics, .. } = self;
+        // With call threads, this runtime's connections carry only gossip, so peers can keep them off their own call threads.
         if threads.main().is_some() {
             pool.reserve_for_gossip();
         }
@@ -283,6 +284,8 @@ impl StartingNode {
         let Self { config, identity, metrics, .. } = self;
         let file = Arc::new(file);
         let knows_members = !file.members().is_empty();
+        // How long a node without a stored policy waits to learn whether there is one. A node that has just joined can be sure
+        // that a member exists; any other node gives up once its seeds have failed.
         let wait = if self.is_standalone || (self.seeds().is_empty() && !knows_members) {
             PolicyWait::No
         } else if !self.join_seeds.is_empty() && !knows_members {
@@ -600,6 +603,7 @@ impl StartingNode {
 }
 
 /// Why a token with a valid signature is refused: revocations may be missing, or a revocation covers the token or its lineage.
+/// The lineage is the chain of tokens with which it was issued.
 fn revocation_refusal(token: &AccessToken, revocations: &Revocations) -> Option<TokenRefusal> {
     if revocations.is_incomplete() {
         return Some(TokenRefusal::StateLost);

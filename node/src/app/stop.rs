@@ -1,5 +1,9 @@
 //! The steps of a stop, in order. [`Stop::run`] lists them, and each of the longer ones has an `impl` of its own below.
 //!
+//! A call has *expired* once it has had its time in a step; it is still cut only at the exit. In a restart, TCP connections
+//! *detach*: both ends stop reading, and the sockets wait for the next process. A relay *releases* its tunnels after its last
+//! request, which may need the TCP connections in them.
+//!
 //! Inbound calls may need the host's listeners, so the listeners close last. `crate::server::stop::wait` decides which calls each
 //! step waits for, and docs/design/restarts.md has the reasons.
 

@@ -1,4 +1,7 @@
 //! The members whose tunnels a stopping relay keeps until its last request has ended.
+//!
+//! That request may need a database behind a tunnel. So the members at the ends keep their TCP connections until the relay
+//! *releases* them; only then do the connections *detach*, to be resumed later.
 
 use crate::server::stop::wait::LEAVE_MIN;
 use futures_util::future::join_all;

@@ -1,4 +1,6 @@
 //! Certificates while the node runs: they are renewed before they expire, and reloaded when their files change.
+//!
+//! The *trust bundle* lists the trusted roots, and says which of them issues; it changes during a rotation of the root.
 
 use super::publish::Publisher;
 use p2p_cluster::enrol::{Enrolment, RenewError, RenewalMetrics, Renewer};

@@ -1,4 +1,7 @@
 //! Join tokens that a group of hosts depends on, and that end without a successor.
+//!
+//! A group that scales automatically gives each new host the same long-lived token, and silently stops growing when that expires.
+//! A *successor* is a token that can take its place.
 
 use super::expiry::{describe_expiry, expires_within, is_long_lived};
 use p2p_policy::NameGlob;

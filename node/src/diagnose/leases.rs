@@ -1,4 +1,6 @@
 //! Registrations whose lease is running out.
+//!
+//! A registration with a lease is removed when the lease ends, so a process that comes back later would get no calls.
 
 use super::cluster::FindingKind;
 use p2p_proto::v1::{Finding, ServiceState, UpstreamInfo};

@@ -1,4 +1,7 @@
 //! `p2p.v1.AuthService`: access tokens, issued by coordinators and verified anywhere.
+//!
+//! A token can issue further tokens, and is then their *minter*. `Delegation` says for which subjects it may do that.
+//! `Caller::proven` is the caller by credentials that this node has verified itself, never by what a forwarding node asserts.
 
 use super::{audit_result, audit_target, caller, revoke};
 use crate::local_node::LocalNode;
@@ -164,8 +167,8 @@ impl AccessTokens {
     }
 }
 
-/// Fails if `new` has more scope or a longer life than the caller's `own` token. Shortens the default lifetime to fit, and
-/// records the minters, so that `new` is revoked with them.
+/// Fails if `new` has more scope or a longer life than `minter_token`, the caller's own token. Shortens the default lifetime to
+/// fit, and records the minters, so that `new` is revoked with them.
 fn limit_to_minter(minter_token: &AccessToken, new: &mut NewAccessToken, now: UnixTime) -> Result<(), Fault> {
     if let Some(beyond) = new.scope.first_beyond(&minter_token.scope) {
         return Err(Fault::new(

@@ -250,7 +250,8 @@ impl Broadcast {
         }
     }
 
-    /// The request as encoded for `node`; `None` if that node publishes the same descriptors as most providers.
+    /// The request as encoded for `node`; `None` if that node publishes the same descriptors as most providers. Another release
+    /// of the service may need other bytes for the same JSON.
     async fn encoded_for(&self, node: &NodeId) -> Result<Option<EncodedRequest>, Fault> {
         let method = self.method.described_by(node);
         if method.descriptor_digest == self.method.described().descriptor_digest {

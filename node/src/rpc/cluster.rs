@@ -1,4 +1,7 @@
 //! `p2p.v1.ClusterService`: the cluster as this node sees it. The gateway serves the same data.
+//!
+//! Members come from two sources. The *view* has the members whose records this node holds. The *expected* members are stored on
+//! disk, so that a host is still missed after a restart of this node; `absent` lists those that the view lacks.
 
 use super::{audit_target, caller, events, evict};
 use crate::{diagnose::cluster as findings, local_node::LocalNode};

@@ -73,6 +73,7 @@ impl EnrollmentService for Enrollment {
             presented: caller.connection.certificate().cloned(),
             csr: message.csr.into(),
         };
+        // If the coordinator accepts an older key of the node, the audit log says why.
         let mut grounds = None;
         let on_restored =
             || grounds = Some("restored from a snapshot: its newer key is not in use".to_owned());
@@ -233,6 +234,7 @@ fn admin(extensions: &Extensions) -> Result<SpiffeId, Status> {
     }
 }
 
+/// Parses the request for a join token. The default role is worker.
 fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<NewToken, Fault> {
     let role = match message.role.as_str() {
         "" => Role::Worker,

@@ -1,4 +1,6 @@
-//! Evicts and readmits nodes, at a coordinator.
+//! Evicts and readmits nodes, at a coordinator. An eviction *bans* a node: every member refuses its certificates. Evicting a
+//! coordinator also bans the nodes that its CA has vouched for, and voids its own evictions, so the bans of other nodes may
+//! change with it.
 
 use super::coordinator_only;
 use crate::local_node::LocalNode;

@@ -1,4 +1,8 @@
 //! `p2p.v1.TokenExchangeService`: issues access tokens to the holders of ID tokens.
+//!
+//! An *ID token* is a JWT in which an outside issuer, such as a CI system, vouches for a job. A rule of `token_exchange` that
+//! matches its claims gives the job an access token, so the job needs no stored secret. The *audience* is the token's claim
+//! `aud`, which says for whom it was issued; if a request names an audience, only the rules for that one apply.
 
 use super::{audit_result, auth::AccessTokens, caller, coordinator_only};
 use p2p_auth::{
@@ -64,6 +68,7 @@ impl TokenExchange {
         extensions: &Extensions,
     ) -> Result<IssueTokenResponse, Fault> {
         coordinator_only(&self.tokens.local)?;
+        // An address that floods this node with invalid tokens is refused before the costly verification.
         self.limits.failures().admit_token(address)?;
         let claims = self.verify(&request.id_token, address).await?;
         if let Some(audit_note) = extensions.get::<AuditNote>() {
@@ -106,6 +111,7 @@ impl TokenExchange {
     /// refused as rate-limited instead.
     fn count_failure(&self, address: IpAddr, fault: Fault) -> Fault {
         let failures = self.limits.failures();
+        // The budget is checked first, so that the failure which uses it up still gets its own error.
         let budget = failures.check_budget(address);
         failures.record_token(address);
         self.tokens.auth.count_refused_id_token();

@@ -88,6 +88,8 @@ impl GenericCalls {
         if let Some(method) = self.registry.find(path.as_wire()) {
             return Ok(method);
         }
+        // No provider lists the method, as after the reboot of its only host. An authorized call of a known service may wait for
+        // it.
         let fault = unlisted::refusal(&self.registry, &self.auth, outer.caller, path.as_wire());
         if !unlisted::may_wait(&fault) || !self.registry.knows_service(path) {
             return Err(fault);

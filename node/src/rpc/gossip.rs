@@ -1,4 +1,7 @@
 //! `p2p.v1.GossipService`: hands accepted streams to gossip.
+//!
+//! `Exchange` carries all gossip between two nodes. `Enforce` delivers revocations and responds once they apply, so that a
+//! coordinator can confirm an eviction.
 
 use super::calling_node;
 use p2p_cluster::gossip::{Accepted, Gossip};

@@ -142,6 +142,7 @@ impl health_server::Health for Health {
                     }
                 }
                 let running = health.shutdown.phase() == Phase::Running;
+                // The first three branches only wake the loop to compare the status again.
                 tokio::select! {
                     changed = updates.changed() => if changed.is_err() { return },
                     () = shutdown.reached(Phase::Leaving), if running => {}

@@ -1,4 +1,5 @@
-//! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether it is still usable.
+//! `p2p.v1.JoinTokenService`: tells the bearer of a join token whether joining with it would replace a node's key. The check does
+//! not use the token.
 
 use super::caller;
 use p2p_cluster::enrol::Enrolment;

@@ -1,4 +1,7 @@
 //! `p2p.v1.LinkService`: tests the connections with a node that has had to replace a connection.
+//!
+//! A node calls it over a new connection when an older one has fallen silent. Other connections between the two may be dead as
+//! well, so this node pings them all, and closes those that stay silent.
 
 use super::calling_node;
 use p2p_peer::PeerPool;

@@ -1,4 +1,7 @@
 //! Requests that this node makes to others, for an admin or for its findings. Their failures never change routing.
+//!
+//! They use *unmonitored* handles, on which a late response is no evidence against the member, and connections for *monitoring*,
+//! whose failed dial does not make it unreachable.
 
 use futures_util::{StreamExt as _, stream};
 use p2p_cluster::gossip::Gossip;

@@ -1,4 +1,6 @@
 //! `p2p.v1.PeerService`: hands accepted streams to `peer`.
+//!
+//! A *peer stream* carries many small unary calls between two nodes, which saves each call an HTTP/2 stream of its own.
 
 use super::calling_node;
 use p2p_peer::{Streams, stream::Outflow};

@@ -1,4 +1,7 @@
 //! `p2p.v1.QueueService`: reserves slots of this node's instances for calls that wait at other nodes.
+//!
+//! A *slot* is one of the concurrent calls that an instance's `max_concurrent` allows. A call that finds none free waits at its
+//! entry node, with a *ticket* for its place in this node's queue.
 
 use super::calling_node;
 use futures_util::StreamExt as _;

@@ -311,6 +311,7 @@ fn file_of_symbol(schema: &Schema, symbol: &str) -> Option<FileDescriptor> {
     None
 }
 
+// `v1` and `v1alpha` have the same messages as distinct types, so the service is implemented once for each.
 macro_rules! serve {
     ($version:ident) => {
         mod $version {

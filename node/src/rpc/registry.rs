@@ -1,4 +1,9 @@
 //! `p2p.v1.RegistryService`: methods and schemas. What it does with services is in `services`.
+//!
+//! The four `Register` methods are successive versions of one request; each wraps the one before it, and all end in
+//! `register_with_options`. A coordinator passes `Lease` and `ControlService` for another member on as `NodeLease` and
+//! `ControlNodeService`, in its own name, because an admin's calls are never forwarded. A *lease* drains a service's processes
+//! for as long as a deploy renews it.
 
 use super::{
     audit_result, audit_target, caller, coordinator_only, from_coordinator, from_root_coordinator,

@@ -1,4 +1,7 @@
 //! `p2p.v1.RelayService`: tunnels between members.
+//!
+//! A relay passes on the connections of members that cannot dial each other. An outbound-only member keeps a `Listen` stream
+//! open, on which the relay announces each incoming tunnel. `DialBack` tells a node whether others can dial it.
 
 use super::calling_node;
 use futures_util::{StreamExt as _, stream::BoxStream};

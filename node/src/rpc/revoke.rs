@@ -1,4 +1,6 @@
 //! Revokes access tokens, at a coordinator, and lists revocations, anywhere.
+//!
+//! A token is revoked by its id (`jti`). Revoking a *subject* covers all its tokens that were issued before the time `before`.
 
 use super::coordinator_only;
 use crate::local_node::LocalNode;

@@ -1,4 +1,7 @@
 //! `p2p.v1.SessionService`: renewed certificates on open connections.
+//!
+//! A connection between two nodes would have to end when the certificates of its handshake expire. Instead, both nodes prove
+//! their current certificates over it.
 
 use super::calling_node;
 use p2p_cluster::gossip::Gossip;

@@ -1,4 +1,5 @@
-//! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys.
+//! `p2p.v1.TrustService`: lost hosts, admins who have left, and superseded keys. An *epoch* is a number that rises with each
+//! start of a node, so a notice about an epoch does not concern a later start.
 
 use super::{
     audit_target, caller, coordinator_only,
@@ -121,7 +122,7 @@ async fn forget(
             format!("no node {node} is known here{silence_hint}{hint}"),
         ));
     };
-    // The retirement covers every start that any member knows of.
+    // `Forget` concerns one start, and expires. `Retire` lasts, and covers every start that any member knows of.
     let last_epoch = epoch.max(listed.unwrap_or(epoch)).max(elsewhere.unwrap_or(epoch));
     let notices = [Notice::Forget(node.clone(), epoch), Notice::Retire(node.clone(), last_epoch)];
     let receipt = announce(&local.gossip, &notices).await?;
@@ -164,7 +165,7 @@ async fn last_epoch_elsewhere(local: &LocalNode, node: &NodeId) -> EpochLookup {
 }
 
 /// Signs the evictions and handovers of `coordinator` again in this node's name, so that they outlast its eviction. A `dry_run`
-/// only lists them.
+/// only lists them. A handover gives a node's name to another host, and is stated as a readmission.
 async fn keep_bans(local: &LocalNode, coordinator: &str, dry_run: bool) -> Result<KeepBansResponse, Fault> {
     coordinator_only(local)?;
     let coordinator = node_id(coordinator)?;

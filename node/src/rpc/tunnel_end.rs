@@ -1,5 +1,7 @@
 //! `p2p.v1.TunnelEndService`: tells a stopping relay when the calls that it may carry have ended, and hears when its
 //! tunnels may end.
+//!
+//! A relay cannot see into its tunnels, so it has to ask the nodes at their ends.
 
 use crate::server::stop::{in_flight::InFlight, wait::StopStep};
 use p2p_peer::PeerPool;

@@ -1,4 +1,7 @@
 //! `p2p.v1.UpstreamService`: closes the server connections of another node's clients.
+//!
+//! An HTTP server may keep state with a connection, so the provider reuses a connection only for the same client connection. The
+//! entry node reports when that has closed, since the server connection is then of no further use.
 
 use super::calling_node;
 use p2p_proto::v1::{

@@ -1,4 +1,8 @@
 //! Paths that no other user can redirect while root's node uses them.
+//!
+//! "Root's node" is a node that runs as root, possibly in the directories of other users. Such a user could replace a directory
+//! with a link between a check and the use of a path, and so make root write anywhere. Therefore each directory is opened once,
+//! and then reached through its descriptor in `/proc/self/fd`.
 
 use rustix::fs::{Mode, OFlags, open, readlinkat};
 use std::{

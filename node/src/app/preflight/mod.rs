@@ -56,9 +56,11 @@ pub struct PreflightResult {
     pub errors: Vec<String>,
     /// What may not work.
     pub warnings: Vec<String>,
-    /// Whether the node could not start with its certificates or its state, even if that is only among the warnings.
+    /// Whether the node could not start with its certificates or its state, even if that is only among the warnings. An edit is
+    /// then written anyway, since the certificates may be issued afterwards.
     pub prevents_start: bool,
-    /// The errors and warnings about listeners that this process could not open.
+    /// Copies of the errors and warnings about listeners that this process could not open. A caller that is about to reload the
+    /// node can leave those to the node, which knows whether it can listen.
     pub unbound_listeners: Vec<String>,
 }
 

@@ -1,4 +1,8 @@
 //! Findings from the statistics of calls.
+//!
+//! A row sums up the calls of one service in one dimension (`by`): the total, an instance, a method or a caller. Its `problem` is
+//! the verdict on those calls, `state` is what the instance's node publishes, and `hangs` says that the instance responds to no
+//! request.
 
 use super::{
     FindingKind, first_few,

@@ -1,4 +1,5 @@
-//! Callers whom the access rules deny, and listeners that refuse their clients.
+//! Callers whom the access rules deny, and listeners that refuse their clients. A denial is reported only if it looks like a
+//! lockout by mistake.
 
 use super::{FindingKind, calls::by_service, quoted};
 use p2p_policy::Policy;

@@ -1,5 +1,8 @@
 //! What is wrong with the cluster. Nodes make this one list of findings; commands, the web page and alerts only display it.
 //!
+//! A `Finding` has four texts: `what` is the problem, `why` its impact, `fix` the remedy, and `summary` the subject and the
+//! problem in one line. Its `check` is the name of its kind.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | the kinds, their severity, and the list |
@@ -217,7 +220,7 @@ fn sanitized(node: &str, finding: &Finding) -> Option<Finding> {
 }
 
 /// Merges the findings about a service's calls and instances into the finding that the service fails, which then mentions the
-/// first few.
+/// first few. One outage thus makes one finding.
 fn one_per_cause(mut findings: Vec<Finding>) -> Vec<Finding> {
     // By service, and the most urgent first, so that a cause directly precedes the findings that it absorbs.
     findings.sort_by_cached_key(|finding| (finding.service.clone(), FindingKind::named(&finding.check)));

@@ -190,7 +190,7 @@ fn damaged_files(directory: &Path) -> Vec<String> {
 }
 
 /// The finding if the root's key was never backed up. A coordinator's own CA, which a root has signed, needs no backup: it is
-/// replaced by joining again.
+/// replaced by joining again. Neither does a CA that is marked as disposable.
 fn check_ca_backup(cert: &Path, key: &Path) -> Option<Finding> {
     if backup::disposable_mark(key).exists() {
         return None;

@@ -1,4 +1,6 @@
 //! Checks which members respond to this node. A [`Leg`] of `p2p.v1` describes the path from this node to one member.
+//!
+//! A *detour* is a path through a relay to a member whose own address has failed.
 
 use futures_util::{StreamExt as _, stream};
 use p2p_auth::CALL_ID;
@@ -107,6 +109,7 @@ async fn call(pool: &Arc<PeerPool>, connections: Connections, member: &Member) -
         return HealthOutcome::Failed(status.message().to_owned());
     }
     let detour = pool.relays().detours().borrow().get(&member.node).cloned();
+    // A new connection may have gone through a relay that the pool's own connection does not need.
     let detour = if is_new { connection.via().cloned().or(detour) } else { detour };
     HealthOutcome::Responded { detour }
 }

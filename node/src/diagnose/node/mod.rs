@@ -70,7 +70,8 @@ impl Examiner {
     }
 }
 
-/// Checks this node's files, configuration and certificate, and its connections to the members.
+/// Checks this node's files, configuration and certificate, and its connections to the members. *Drift* is a difference between
+/// the configuration's file and what the node runs with.
 async fn examine_host(
     local: &LocalNode,
     running: &RunningConfig,
@@ -110,6 +111,7 @@ async fn examine_host(
     }
     let silent = reachability.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
     let reaches_nobody = silent == reachability.called as usize;
+    // A node may not have heard of its own eviction, so it also asks whether that is why it reaches nobody.
     if revocations.is_evicted(node) || (reaches_nobody && gossip.is_refused_as_evicted().await) {
         // Other nodes refuse an evicted node, so this finding replaces the list of broken paths.
         reachability.broken.clear();
@@ -118,6 +120,7 @@ async fn examine_host(
     for finding in &mut findings {
         finding.subject = node.to_string();
     }
+    // These findings are about other members, so they come after the subjects are set.
     findings.extend(gossip.refused_as_too_old().into_iter().map(too_old));
     ExamineResponse {
         node_id: node.to_string(),
@@ -132,6 +135,7 @@ fn finding(check: &str, what: String, impact: &str, fix: String) -> Finding {
     Finding { check: check.to_owned(), what, why: impact.to_owned(), fix, ..Finding::default() }
 }
 
+/// The finding about a node whose stored revocations were damaged or missing.
 fn lost_revocations() -> Finding {
     finding(
         "state_directory",

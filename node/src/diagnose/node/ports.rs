@@ -15,6 +15,7 @@ pub(crate) async fn check_ports(local: LocalNode, mut shutdown: ShutdownWatch) {
     }
 }
 
+/// One finding for each live member to which this coordinator's dials keep failing.
 pub(crate) fn findings(local: &LocalNode) -> Vec<Finding> {
     // A worker does not repeat its dials, so their failures may be over.
     if !local.is_coordinator() {

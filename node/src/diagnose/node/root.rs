@@ -1,4 +1,7 @@
 //! Findings about the holder of the root's key.
+//!
+//! A coordinator that has *joined* has a CA of its own below the root, and not the root's key. It cannot certify admins or
+//! coordinators, and needs the holder to reissue its CA.
 
 use super::finding;
 use crate::local_node::LocalNode;

@@ -30,8 +30,10 @@ struct FindingsGauge {
 
 impl Collector for FindingsGauge {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        // The first scrape starts the refreshes, so a node that nobody scrapes sends no requests.
         self.scraped.notify_one();
         let findings = self.findings.borrow();
+        // Every kind has a series, even while it has no finding.
         let mut counts: BTreeMap<_, i64> =
             FindingKind::ALL.iter().map(|kind| ((kind.name(), ""), 0)).collect();
         for Finding { check, service, .. } in findings.iter() {

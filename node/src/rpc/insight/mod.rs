@@ -1,4 +1,7 @@
 //! `p2p.v1.InsightService`: the findings, statistics and calls of the whole cluster.
+//!
+//! Each method for the cluster asks the members through its counterpart for one node: `GetNodeStats`, `CountNodeUnserved` or
+//! `TapNode`. A tap shows calls as they happen; an *unserved* call has found no instance.
 
 mod gauge;
 mod listeners;
@@ -48,6 +51,7 @@ impl InsightService for Insights {
     }
 
     async fn get_node_stats(&self, request: Request<GetNodeStatsRequest>) -> Result<Response<Stats>, Status> {
+        // After a change of the policy, the caller wants to know whether the listeners of that version have opened.
         self.running.await_declared(request.get_ref().policy_version).await;
         Ok(Response::new(self.statistics.of_node()))
     }
@@ -72,6 +76,8 @@ impl InsightService for Insights {
             .map_err(|fault| fault.to_status())
     }
 
+    /// The last epoch that this node knows of each named member. A coordinator asks before it retires a member, since it may have
+    /// missed that member's last start.
     async fn find_unexpected(
         &self,
         request: Request<FindUnexpectedRequest>,

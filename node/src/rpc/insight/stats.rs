@@ -140,6 +140,7 @@ impl Statistics {
     /// reasons.
     fn evaluate(&self, gathered: Gathered, mut failed: BTreeMap<String, String>) -> Stats {
         let Gathered { mut table, admitted, mut reported } = gathered;
+        // The instances are added again, now with their states, which may have changed during the round.
         instance_rows(self.services.list()).for_each(|row| table.add(&row));
         // The table is dropped before the members are listed, since each takes megabytes in a large cluster.
         let rows = table.into_report();

@@ -1,4 +1,6 @@
 //! Joins the taps of all members into one stream. A slow reader backs them up, and each member then counts what it drops.
+//!
+//! A *tap* is a live stream of the calls that enter the cluster at a node, for `p2pctl rpc tap`.
 
 use super::{Responses, failure_reason};
 use crate::{local_node::LocalNode, rpc::members};

@@ -1,4 +1,6 @@
 //! What the cluster has, to compare with the names in a policy.
+//!
+//! A misspelt node, service or Unix user is valid in a policy, but matches nothing; the comparison turns it into a warning.
 
 use crate::{local_node::LocalNode, rpc::members, server::listener::users};
 use p2p_config::policy::{Inventory, ProvidedService};

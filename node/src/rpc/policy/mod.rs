@@ -75,7 +75,8 @@ impl Policies {
         info(revision, counts)
     }
 
-    /// Has `change` signed, waits for the members, and reads it back.
+    /// Has `change` signed, waits for the members, and reads it back. The response names the members that lack the new version,
+    /// or have not opened its listeners.
     async fn apply(&self, change: ApplyPolicyRequest, actor: String) -> Result<PolicyInfo, Status> {
         let started = Instant::now();
         let before = self.auth.cluster_policy().policy().cloned();

@@ -1,4 +1,8 @@
 //! Which members enforce a version of the policy. Each member is asked only until it has confirmed.
+//!
+//! Only coordinators publish each new version in their records, because otherwise a change would cost new records of every node.
+//! So the other members have to be asked. A version is identified by its digest, since concurrent changes can have the same
+//! number.
 
 use crate::{local_node::LocalNode, rpc::members};
 use bytes::Bytes;
@@ -140,6 +144,7 @@ impl Confirmations {
             confirming.push(here.clone());
         }
 
+        // The shared entries serve later counts, and the copy serves this one.
         self.record(&view, &confirming, digest);
         snapshot.record(&view, &confirming, digest);
         counts(&local.gossip.expected_members().view_without_retired(), has_version)

@@ -1,4 +1,7 @@
 //! `RegistryService.Lease` at the node that it concerns: adds what gossip knows of other deploys, and describes the result.
+//!
+//! A *lease* drains processes only while its deploy renews it. Deploys of one service take turns, so each node publishes its
+//! leases. *Shared* upstreams are those that the deploy does not name, but that have the same process, and so are drained, too.
 
 use super::{UserServices, invalid, selector};
 use crate::{local_node::LocalNode, rpc::permit::Permitted};
