@@ -1,4 +1,5 @@
-//! The endpoints: their paths, classes, access and media types.
+//! The endpoints: their paths, classes, access and media types. An endpoint is a path that the node serves itself over plain
+//! HTTP. The stack limits and authorizes a request for it like a call of an equivalent gRPC method.
 
 use super::{HTML, JSON, OPEN_METRICS, TEXT};
 use crate::rpc;

@@ -216,6 +216,7 @@ impl Batch<'_> {
             return Some(error_response(response_id(call.id), INVALID_REQUEST, message, None));
         }
         let result = match admission {
+            // The slot counts the call as in flight until `perform` returns.
             Ok(_slot) => self.perform(&call).await,
             Err(fault) => Err(from_fault(&fault)),
         };
@@ -257,6 +258,8 @@ impl Batch<'_> {
             return params;
         }
         let router = &self.generic.router;
+        // The router has not authorized the call yet. Access is checked here, so that no schema is loaded for a caller who may
+        // not call the method.
         let takes_list = self.generic.auth.allows(self.caller, method.access, path.as_str())
             && router.json_method(method).await.is_ok_and(|codec| codec.encode(params).is_ok());
         if takes_list { params } else { "{}" }

@@ -166,6 +166,7 @@ impl Gateway {
                 compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {
+                // Members that should exist, but of which this node has no records, are listed too, so that they show as down.
                 let nodes: Vec<_> = self.local.gossip.expected_members().with(|expected, view| {
                     cluster::nodes(view).into_iter().chain(cluster::absent(expected, view)).collect()
                 });

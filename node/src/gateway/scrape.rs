@@ -25,6 +25,8 @@ pub(super) async fn of_member(
     let failed = |reason: &dyn std::fmt::Display| {
         Fault::new(Reason::ProviderUnreachable, format!("node {node}: {reason}"))
     };
+    // A scrape must not affect calls: its connection displaces no other from the pool, and `unmonitored` keeps a late response
+    // from being taken for a dead connection.
     let connection =
         gossip.pool().connection_for_monitoring(node, address).await.map_err(|error| failed(&error))?;
     let mut request = Request::new(Body::empty());

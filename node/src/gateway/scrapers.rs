@@ -1,4 +1,5 @@
-//! `metrics_users`: the Unix users who may monitor the cluster through a listener.
+//! `metrics_users`: the Unix users who may monitor the cluster through a listener. Such a *scraper*, usually Prometheus, gets the
+//! metrics and the list of targets without a certificate or token.
 
 use super::Endpoint;
 use arc_swap::ArcSwap;
@@ -29,7 +30,8 @@ impl Scrapers {
         self.0.load().iter().any(|scraper| scraper.is(user.uid, connection.user_name()))
     }
 
-    /// Whether the name of the user `uid` may decide about a request for `path`.
+    /// Whether the name of the user `uid` may decide about a request for `path`. The stack then repeats a lookup of that name
+    /// that has failed.
     pub(crate) fn need_name_of(&self, uid: u32, path: &str) -> bool {
         let users = self.0.load();
         !users.is_empty()

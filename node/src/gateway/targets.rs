@@ -2,6 +2,8 @@
 //!
 //! Members that are down remain listed until their records are purged, so that Prometheus shows them as such (`up == 0`).
 //! Members that have left or are evicted are not expected to respond, and are omitted.
+//!
+//! An *outbound-only* node accepts no connections, so it is scraped through another node.
 
 use p2p_proto::v1::{MemberState, NodeInfo};
 use p2p_types::ClusterId;
@@ -33,6 +35,7 @@ pub(super) fn groups(cluster: &ClusterId, nodes: &[NodeInfo]) -> Value {
         let may_be_reused = node.state() == MemberState::Down
             || targets_by_address.get(address).is_some_and(|count| *count > 1);
         if node.outbound_only || may_be_reused {
+            // Prometheus turns this label into `/metrics?node=ID`, for which any node returns the metrics of that member.
             labels["__param_node"] = json!(node.node_id);
         }
         groups.push(json!({"targets": [address], "labels": labels}));

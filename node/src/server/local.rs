@@ -68,7 +68,8 @@ impl LocalSocket {
 }
 
 /// Binds in a private directory, and moves the socket to `path` once its permissions are set. A socket accepts connections from
-/// the moment it is bound, when only the umask restricts them.
+/// the moment it is bound, when only the umask restricts them. `Pinned` keeps other users from redirecting a path while a node
+/// that runs as root uses it.
 fn bind_with_mode(path: &Path) -> io::Result<UnixListener> {
     let private = path.with_file_name(format!(".{:08x}", rand::random::<u32>()));
     let directory = Pinned::new(&private)?;
@@ -142,7 +143,7 @@ fn operator_principal(uid: u32, own_uid: u32, own: &SpiffeId) -> Option<Principa
     }
 }
 
-/// A stream whose first bytes were read ahead; reading returns them again.
+/// A stream whose first bytes were read ahead, to tell HTTP/2 from HTTP/1.1. Reading returns them again.
 #[derive(Debug)]
 pub(super) struct Peeked<S> {
     first: Vec<u8>,

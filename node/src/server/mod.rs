@@ -1,5 +1,5 @@
-//! The node's single port: accepts connections, authenticates clients, and hands requests to [`stack`].
-//! The table follows a request's way.
+//! The node's server: accepts connections at the TLS port, the local socket, listeners and tunnels, authenticates clients, and
+//! hands requests to [`stack`]. The table follows a request's way.
 //!
 //! | module | contents |
 //! |---|---|
@@ -207,6 +207,7 @@ impl Server {
         let watch = shutdown.clone();
         let mut tunnels = self.stack.gateway().pool().tunnels();
         loop {
+            // Until the node is ready, clients of the socket wait in its backlog. The port accepts at once, for gossip.
             let accept_local = async {
                 self.stack.ready.wait().await;
                 match &local {
@@ -333,6 +334,7 @@ impl Server {
         let task = async move {
             let served = tokio::select! {
                 served = serve(thread, permit.clone()) => served,
+                // Admission has closed the connection: at a limit, for too many resets, or for unread responses.
                 () = seldom(permit.ended()) => Ok(()),
             };
             if let Err(refusal) = served {

@@ -60,7 +60,7 @@ impl Activity {
     }
 
     /// Whether the call may stay open indefinitely, as far as is known now. A stopping node ends such a stream, and waits for any
-    /// other call. `may_be_unary` is set for a gRPC call without a schema.
+    /// other call. `may_be_unary` is set for a gRPC call without a schema, which gets the benefit of the doubt until it responds.
     pub(in crate::server) fn is_stream(&self, may_be_unary: bool) -> bool {
         if self.has_responded() {
             // A unary gRPC call would have ended with its first response.

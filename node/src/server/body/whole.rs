@@ -1,4 +1,5 @@
-//! Request bodies: an aborted body is recorded as a reset of its connection, and an unread body is drained.
+//! Request bodies: an aborted body is recorded as a reset, because a connection may cancel only so many calls. An unread body is
+//! drained, because its client might otherwise miss the response.
 
 use crate::server::connection::admission::CallCounter;
 use bytes::Bytes;
@@ -26,7 +27,7 @@ const DISCARD_DELAY_MAX: Duration = Duration::from_secs(2);
 pub struct WholeBody {
     /// `None` once the body has ended.
     inner: Option<Incoming>,
-    /// `None` outside a node.
+    /// `None` in `p2pctl services connect`, which uses this body too, but counts no calls.
     call: Option<CountedCall>,
 }
 

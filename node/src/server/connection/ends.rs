@@ -1,4 +1,5 @@
-//! What closes an open connection: the node's shutdown, the client's certificate, idleness, or malformed HTTP.
+//! What closes an open connection: the node's shutdown, the client's certificate, idleness, or malformed HTTP. The first three
+//! *drain* it: it takes no new calls, and the calls in flight get time to finish. A revocation closes it at once.
 
 use super::{admission::Permit, expiry::Expiry, preface::Heads};
 use crate::server::stop::drain;
@@ -58,6 +59,7 @@ impl CloseTriggers {
         mut serving: Pin<&mut F>,
         drain: impl FnOnce(Pin<&mut F>),
     ) -> Result<(), E> {
+        // The task wakes for every frame. `seldom` polls the triggers only when one of them has woken it.
         let reason = tokio::select! {
             result = &mut serving => return result,
             reason = seldom(self.wait_for_trigger()) => reason,
@@ -75,10 +77,12 @@ impl CloseTriggers {
         // only its end needs.
         let grace_period = Box::pin(async {
             match reason {
+                // The stop has its own timeouts, and ends the connection with `Phase::Stopped` below.
                 DrainReason::Shutdown => std::future::pending().await,
                 DrainReason::Expired => self.expiry.grace_period().await,
                 DrainReason::Idle => {
                     let idle = async {
+                        // The connection is idle already, so `idle_for` alone could return at once.
                         tokio::time::sleep(LAST_CALLS).await;
                         self.permit.idle_for(LAST_CALLS).await;
                     };

@@ -19,7 +19,8 @@ impl Expiry {
     /// Waits until the certificate has expired or lost its root. Waits for ever on a connection without a certificate.
     pub(super) async fn passed(&self) {
         match (self.connection.session(), &self.server.security) {
-            // Boxed, so that the connections without a certificate do not pay for it.
+            // `monitor` follows the renewals, and marks the session as expired when it returns. Boxed, so that the connections
+            // without a certificate do not pay for it.
             (Some(session), Security::Tls(identity)) => Box::pin(session.monitor(identity)).await,
             (None, _) | (_, Security::Plain(_)) => self.connection.expired().await,
         }

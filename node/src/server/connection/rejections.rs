@@ -1,7 +1,8 @@
 //! Requests that the HTTP/2 library refuses itself.
 //!
-//! h2 resets streams that are above the connection's limit or violate the protocol, and responds to a head above its limit with
-//! a bare 431. It reports neither, so this wrapper recognizes them by the frames that h2 sends (RFC 9113 § 4.1, § 6).
+//! h2 resets streams that are above the connection's limit or violate the protocol, and responds to a head above its limit with a
+//! bare 431. It reports neither, and the node's metrics would miss them. So this wrapper recognizes them by the frames that h2
+//! sends (RFC 9113 § 4.1, § 6).
 
 use h2::Reason;
 use p2p_transport::frame_head::{

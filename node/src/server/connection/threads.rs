@@ -77,7 +77,7 @@ impl CallThreads {
         }
     }
 
-    /// The main runtime, if it is free of calls.
+    /// The main runtime, if it is free of calls. Gossip connections move there, so that calls cannot delay them.
     pub(crate) fn main(&self) -> Option<&Handle> {
         self.main.as_ref()
     }

@@ -1,4 +1,5 @@
-//! The names of this host's Unix users. They may come from a directory service, which can be slow or down.
+//! The names of this host's Unix users. They may come from a directory service, which can be slow or down. The kernel reports
+//! only a client's uid, but the policy and `metrics_users` may name its user.
 
 use futures_util::{
     FutureExt as _,

@@ -1,4 +1,8 @@
 //! A client's socket at a listener, from one call to the next.
+//!
+//! A TCP connection is two sockets joined by a call, and outlasts the restart of a node by changing its call. The first call
+//! *offers* to make it resumable. At a restart the call *detaches*: it ends, but both sockets stay open, and are *parked*. This
+//! node then *claims* the server's socket with a new call, by the id that the provider has given it.
 
 use super::{
     DETACH_TIMEOUT, PARK_TIMEOUT, Parking, RestartStage, Resumable,
@@ -170,6 +174,7 @@ impl<'a> Client<'a> {
         let provider = accepted.resuming_provider();
         if let Some(provider) = &provider {
             accepted.allow_detaching(self.stack, provider.clone());
+            // `Parking::drain` waits for `end`, to learn whether it can detach the call or must end it.
             accepted.call.end.set(Some(accepted.end.detachable())).ok();
         } else {
             // A restart need not wait for a connection that cannot be resumed.

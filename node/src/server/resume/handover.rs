@@ -1,4 +1,5 @@
-//! Parked sockets on their way to the next process.
+//! Parked sockets on their way to the next process. A socket is *parked* while its TCP connection has no call, so that the
+//! connection can outlast a restart of the node.
 //!
 //! systemd stores few descriptors, so all sockets wait inside a single descriptor: a Unix socket, whose first message carries a
 //! memfd with a record for each socket. The sockets follow in batches, in the order of their records. A last record without a
@@ -121,6 +122,7 @@ struct Record {
     received: u64,
     #[prost(bool, tag = "5")]
     has_received_end: bool,
+    /// The bytes that have arrived from the other end, but are not written to the socket yet.
     #[prost(bytes = "vec", tag = "6")]
     tail: Vec<u8>,
     #[prost(uint64, tag = "7")]

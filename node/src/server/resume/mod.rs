@@ -120,6 +120,7 @@ impl Parking {
     ) -> Arc<Self> {
         resets::register(metrics);
         let open = TaskTracker::new();
+        // `wait` returns only for a closed tracker, which still counts new tokens.
         open.close();
         Arc::new(Self {
             router,

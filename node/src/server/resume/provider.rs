@@ -1,4 +1,8 @@
 //! The servers' sockets that wait for their entry node's claim.
+//!
+//! A TCP connection outlasts the restart of a node by changing its call. The old call *detaches*: it ends, but the server's
+//! socket stays open, and is *parked* here under a random id. The entry node then *claims* the socket with a new call that names
+//! the id.
 
 use super::{
     PARK_TIMEOUT, Parking, Resumable,

@@ -51,7 +51,8 @@ pub(super) fn prepare_for_protocol(
     caller: &Caller,
 ) -> Result<(), Fault> {
     if method.protocol().carries_connections() {
-        // If no other instance can take a new connection, the instances whose port was found closed are tried.
+        // If no other instance can take a new connection, the instances whose port was found closed are tried: a restarted server
+        // may be listening again.
         if !exchange.is_claim()
             && let Some(closed) = exchange.stack.router.at_closed_ports(method, caller.forwarded_by.is_some())
         {

@@ -1,4 +1,7 @@
 //! Whether a request comes from a program on this host, or only seems to.
+//!
+//! By default, such a program gets `/metrics` without credentials. A proxy or a browser on this host must not pass that right on
+//! to others.
 
 use super::host;
 use http::Request;

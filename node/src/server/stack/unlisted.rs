@@ -1,5 +1,5 @@
-//! Calls of a method that is not in the registry: what their callers may learn, and how they wait for it. Generic calls follow
-//! the same rules.
+//! Calls of a method that is not in the registry: what their callers may learn, and how they wait for it. Generic calls, which
+//! name their method in a message as with `POST /rpc`, follow the same rules.
 //!
 //! A method is unlisted after the reboot of its only host, for example. With `queue_timeout`, its calls wait outside the inner
 //! layers, whose limits and timeouts depend on the method.
@@ -70,6 +70,7 @@ pub(super) async fn retry(
     exchange: &mut Exchange<'_>,
     fault: Fault,
 ) -> Result<Response<ResponseBody>, Fault> {
+    // A claim resumes a parked TCP connection. It does not wait here, because its entry node repeats it.
     if !may_wait(&fault) || exchange.is_claim() {
         return Err(fault);
     }

@@ -49,6 +49,7 @@ pub(in crate::server) async fn stream(
 ) -> Fault {
     shutdown.reached(Phase::Draining).await;
     let quiet = async {
+        // A call that will finish by itself is not ended here: the stop waits for it.
         while !activity.is_stream(may_be_unary) {
             sleep(QUIET).await;
         }
@@ -78,6 +79,7 @@ pub(in crate::server) async fn tunnel<F: Future>(
         node.reached(Phase::Stopped).await;
         signal.advance(Phase::Stopped);
     };
+    // Only `serve` ends this wait.
     let served = p2p_transport::liveness::with_background(follow, serve(watch.clone())).await;
     if watch.phase() == Phase::Draining {
         timeout(TUNNEL_FLUSH, closed).await.ok();

@@ -29,7 +29,8 @@ const PARKED: &str = "p2p-node-parked";
 /// The stored sockets by name. Unset unless the node is a daemon under a service manager.
 static STORED: OnceLock<Mutex<BTreeMap<String, OwnedFd>>> = OnceLock::new();
 
-/// When this process began, if it has taken over sockets.
+/// When this process began, if it has taken over sockets. Listeners for TCP services wait from then on for their service to be
+/// announced again.
 static RESTARTED_AT: OnceLock<Instant> = OnceLock::new();
 
 /// Takes over the sockets of the previous process. It changes the environment, so no other thread may run yet.

@@ -1,4 +1,5 @@
-//! The calls that a stopping node may have to wait for.
+//! The calls that a stopping node may have to wait for. Each registers here while it is open. Streams are not awaited, since they
+//! may never finish; `drain` ends them.
 
 use crate::server::{
     body::idle::Activity,
@@ -94,7 +95,8 @@ impl InFlight {
         self.any(Instant::now(), |call| call.age >= age)
     }
 
-    /// Waits for the calls that have come through a tunnel, by the rules of a cut-over that begins now.
+    /// Waits for the calls that have come through a tunnel, because its relay is about to stop. The rules are those of the last
+    /// step of a stop, the cut-over, as if it began now.
     pub(crate) async fn wait_for_relayed(&self, grace: Duration) {
         let started_at = Instant::now();
         let is_awaited = |entry: &RegisteredCall| {
@@ -109,7 +111,8 @@ impl InFlight {
         }
     }
 
-    /// Waits for the calls that `step` awaits. Returns whether a call from before the step's start is still open.
+    /// Waits for the calls that `step` awaits. Returns whether a call from before the step's start is still open, and so has
+    /// outlasted its grace.
     pub(crate) async fn wait(&self, step: StopStep, started_at: Instant, grace: Duration) -> bool {
         loop {
             let now = Instant::now();

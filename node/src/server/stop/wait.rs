@@ -1,4 +1,8 @@
 //! Which calls a stopping node waits for, and for how long.
+//!
+//! A stop has three steps. The node *finishes* the calls in flight while it still serves, *leaves* the routes of other nodes, and
+//! then *cuts over*: it accepts no more connections. From then on, new clients wait for the next process, so the last step waits
+//! for as few calls as it can. `grace` is `shutdown_grace`, the time that a call gets to finish.
 
 use std::time::Duration;
 
@@ -27,7 +31,7 @@ pub(crate) enum Direction {
     Inbound,
     /// From a client of this node to a service that this host provides.
     Local,
-    /// From a client of this node to another node.
+    /// Any call that needs no server of this host: to another node, or to one of this node's own methods.
     Outbound,
 }
 
@@ -60,6 +64,7 @@ impl StopStep {
             Self::CutOver => {
                 let has_used_up_grace =
                     call.age >= grace || (call.is_repeatable && elapsed >= REPEATABLE_GRACE);
+                // Later calls are not awaited, or a client that keeps calling could prolong the stop.
                 let has_arrived_in_time = call.age + ARRIVALS_AFTER_CUT_OVER >= elapsed;
                 has_arrived_in_time && !has_used_up_grace
             }

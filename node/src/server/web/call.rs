@@ -1,4 +1,5 @@
-//! An authorized web call: its messages travel through the cluster as uncompressed protobuf.
+//! An authorized web call, that is, a call by Connect or gRPC-Web. Providers speak only gRPC, so its messages travel through the
+//! cluster as uncompressed protobuf.
 
 use super::{
     dialect::{Dialect, Protocol},

@@ -56,6 +56,8 @@ pub(super) async fn unary(dialect: &Dialect, response: Response<ResponseBody>) -
     let (mut head, mut body) = response.into_parts();
     let UnaryResponse { message, trailers, mut status } = UnaryResponse::read(&head.headers, &mut body).await;
     let headers = &mut head.headers;
+    // Connect has 404 for an unknown method, but 501 for a provider's own UNIMPLEMENTED. Only a provider's response has
+    // `SERVED_BY`.
     let is_refused_by_node = headers.contains_key(Status::GRPC_STATUS) && !headers.contains_key(SERVED_BY);
     let is_unknown_method = is_refused_by_node && status.code() == Code::Unimplemented;
     let trailers = take_trailers(headers).unwrap_or(trailers);
@@ -128,7 +130,7 @@ pub(super) fn stream(response: Response<ResponseBody>) -> Response<Body> {
 }
 
 /// Splits the trailers off the `headers` of a trailers-only response; `None` for any other response. The headers that nodes have
-/// added stay in `headers`.
+/// added stay in `headers`. gRPC sends such a response, with its status in the headers, for a call without messages.
 fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
     if !headers.contains_key(Status::GRPC_STATUS) {
         return None;

@@ -31,7 +31,8 @@ pub(super) struct Exporter {
     /// Whether the certificate files were unusable at the last batch.
     pub(super) files_unusable: bool,
     pub(super) reporter: Reporter,
-    /// The subscriber of `reporter`, under which the exporter runs.
+    /// The subscriber of `reporter`, under which the exporter runs. The exporter states rejected spans and causes only in its own
+    /// log, which `reporter` reads.
     pub(super) subscriber: Dispatch,
     pub(super) metrics: SpanMetrics,
     /// Cancelled when the node stops: queued spans are then sent at once.
@@ -70,6 +71,7 @@ impl Exporter {
         }
     }
 
+    /// The first span of the next batch. `None` once the node stops and the queue is empty, which is why the queue comes first.
     async fn next(&mut self) -> Option<SpanData> {
         tokio::select! {
             biased;
@@ -78,6 +80,7 @@ impl Exporter {
         }
     }
 
+    /// Sends a batch, and counts what became of its spans. A node that stops gives up after `FLUSH_TIMEOUT`.
     async fn deliver(&mut self, spans: Vec<SpanData>) {
         let count = spans.len() as u64;
         let flush_timeout = async {

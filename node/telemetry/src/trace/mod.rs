@@ -10,8 +10,8 @@
 //! | `metrics` | metrics |
 //!
 //! ```text
-//! request ─ arrive ─┬ not traced: done
-//!                   └ Traced ─ a span at the entry ─ a span per attempt or call (call) ─► queue ─► Exporter ─► collector
+//! request ─ trace_incoming ─┬ not traced: done
+//!                           └ Traced ─ a span at the entry ─ a span per attempt or call (call) ─► queue ─► Exporter ─► collector
 //! ```
 //!
 //! The headers of a traced request always name the span that is processing it. Code that forwards the request finds the parent
@@ -122,6 +122,7 @@ impl Tracer {
     /// request that is not traced change only if its caller has sampled it: they then say that it is not sampled.
     pub fn trace_incoming(&self, headers: &mut HeaderMap) -> Option<Traced> {
         let parent = TraceContext::of(headers);
+        // Without a collector no span is recorded, but the log lines of a sampled request still get its trace's ids.
         let Some(recorder) = &self.0 else {
             let context = parent.filter(|parent| parent.sampled)?;
             return Some(Traced { context, parent, recorder: None });
@@ -178,6 +179,7 @@ impl Traced {
     /// A log span that adds the ids of trace and span to the lines logged within it.
     pub fn log(&self) -> tracing::Span {
         let TraceContext { trace, span, .. } = self.context;
+        // At the level ERROR, so that the span is enabled whenever a line within it is.
         p2p_types::with_target!(span, ERROR, "request", trace_id = %trace, span_id = %span)
     }
 

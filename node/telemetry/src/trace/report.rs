@@ -48,6 +48,8 @@ impl<S: Subscriber> Layer<S> for Reporter {
         let mut report = lock(&self.0);
         let name = event.metadata().name();
         report.refused |= name == "Export.Failed.NonRetryable";
+        // These events have the cause, or the number of rejected spans, in their fields. For another warning, the name serves as
+        // the cause unless a field replaces it.
         if name == "HttpClient.NetworkError" || name.ends_with(".PartialSuccess") {
             event.record(&mut *report);
         } else if *event.metadata().level() == Level::WARN && !name.starts_with("Export.") {

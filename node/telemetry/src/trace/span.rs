@@ -1,4 +1,9 @@
 //! A span: the record of one request in one process.
+//!
+//! The outcome is recorded in one of three ways: a gRPC status (`finish`, `record_status`, `record_grpc_status`), the HTTP status
+//! of one of the node's own endpoints (`record_http_status`), or no response at all (`record_failure`). A request to an HTTP
+//! service has two statuses: first its server's (`record_http`), and then that of the gRPC call that carries it, which says
+//! whether the body was complete.
 
 use super::{Recorder, context::TraceContext, metrics::SpanOutcome};
 use crate::code_label;

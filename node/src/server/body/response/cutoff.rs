@@ -1,5 +1,8 @@
 //! What ends a response before its service does: the deadline, a withdrawal such as a revoked token, or a drain.
 //! The layer `stack::deadline` chooses them for each call, and enforces them until the response begins.
+//!
+//! A *withdrawal* takes the call away from its caller: its token is revoked, a new policy denies it, or it is idle. A *drain*
+//! ends a stream because its node, relay or instance is stopping.
 
 use crate::server::body::boundary::Boundary;
 use bytes::Bytes;

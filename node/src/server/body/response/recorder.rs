@@ -82,6 +82,7 @@ impl CallRecorder {
         if let Some(status) = p2p_transport::status::code(headers) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
             self.outcome = call_outcome(headers).unwrap_or(self.outcome);
+            // With the header `TICKETS`, a busy provider tells the entry node that the call may wait.
             self.is_deferred = self.outcome == CallOutcome::Overloaded && headers.contains_key(TICKETS);
             if let Some(stats_guard) = &self.stats_guard {
                 stats_guard.record_status(headers);
@@ -108,6 +109,7 @@ impl Drop for CallRecorder {
         if let Some(span) = &mut self.span {
             span.finish(code, outcome);
         }
+        // A deferred call is counted when it arrives again, so that it does not appear twice, or as a failure.
         if self.is_deferred {
             self.method.metrics.withdraw(&self.metrics_guard);
         } else {
