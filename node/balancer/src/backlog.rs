@@ -1,6 +1,9 @@
 //! The calls of an entry node that wait for busy instances: which of them present a ticket, and to which provider.
 //!
 //! The order in which calls are served is up to the providers, which reserve each free slot for their oldest ticket.
+//!
+//! A call that was sent to a busy provider might have been processed, so a waiting call stays at its entry node. Only a small
+//! *ticket* travels: its place in the provider's queue. The call follows once the provider has reserved a slot for it.
 
 use p2p_types::{MonotonicTime, NodeId};
 use rand::{Rng, RngExt as _, seq::IndexedRandom as _};

@@ -1,4 +1,8 @@
 //! Which outcomes open an endpoint's circuit.
+//!
+//! An open circuit *ejects* the endpoint: calls avoid it until it passes a *trial*, a single test call. Failed connections and
+//! resets are the endpoint's fault, so they go by the fixed thresholds of `circuit`. A server error may be due to the request or
+//! to an outage that all endpoints share, so such errors eject only once their run is improbable.
 
 use super::{Circuit, CircuitState, EndpointGuard, Verdict, method::MethodStats};
 use p2p_types::{MonotonicTime, outcome::CallOutcome};

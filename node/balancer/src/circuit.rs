@@ -105,7 +105,8 @@ impl Circuit {
         }
     }
 
-    /// Whether a call may go to the provider.
+    /// Whether a call may go to the provider. Unlike `state`, which is for display, this reports a half-open circuit as open
+    /// while its trial, the one test call, is in flight.
     pub(crate) fn status(&self, now: MonotonicTime) -> CircuitStatus {
         let Some(open) = self.open else { return CircuitStatus::Closed };
         if now < open.until {

@@ -224,6 +224,7 @@ impl EndpointState {
 
     /// Sets the number of its healthy instances.
     pub fn set_instances(&self, instances: u32) {
+        // Here and in the setters below, a default value does not allocate the state of an unused endpoint.
         if instances > 1 || self.0.get().is_some() {
             self.state().extra_instances = instances.saturating_sub(1);
         }

@@ -1,6 +1,9 @@
 //! The health of one instance of a service: what its checks mean for new calls, and for open streams.
 //!
 //! New calls can go elsewhere, so little evidence turns them away. Ending a stream loses work, and needs more.
+//!
+//! To *fence* an instance is to end its open streams, too. That is done only where the check decides who may serve at all, as for
+//! a database's primary.
 
 use std::time::Duration;
 

@@ -120,7 +120,8 @@ impl MethodState {
         self.sends_bytes.store(true, Relaxed);
     }
 
-    /// Whether a server of this TCP service has ever sent bytes.
+    /// Whether a server of this TCP service has ever sent bytes. Only then is it a failure if a server ends a connection at once:
+    /// some servers never send anything.
     pub fn sends_bytes(&self) -> bool {
         self.sends_bytes.load(Relaxed)
     }
@@ -135,7 +136,8 @@ impl MethodState {
         lock(&self.large_response_at).is_some_and(|at| now.since(at) < LARGE_FOR)
     }
 
-    /// Whether calls of this method usually take longer than `waited`.
+    /// Whether calls of this method usually take longer than `waited`. A caller that gives up so early is no evidence against the
+    /// endpoint.
     pub fn is_early(&self, waited: Duration) -> bool {
         lock(&self.stats).latency.mean().is_some_and(|mean| waited < mean)
     }

@@ -1,4 +1,7 @@
 //! Which outbound-only members a node tries on its own network, before any relay.
+//!
+//! An outbound-only member advertises no address, and is normally reached through a relay. A node on the same network may still
+//! reach it at the `local_address` in its record, which saves the detour.
 
 use p2p_proto::v1::NodeRecord;
 use p2p_types::address::Distance;

@@ -1,4 +1,8 @@
 //! Versions of the policy: how they are signed, and which of two wins.
+//!
+//! Coordinators elect no leader, so two of them may each apply a version during a partition. All nodes keep the version with the
+//! greater *stamp*. Each version names the digests of its *ancestors*, by which a node can tell whether the loser was succeeded
+//! or overwritten unseen.
 
 use crate::record::Keyring;
 use bytes::Bytes;

@@ -1,5 +1,9 @@
 //! The choice of relays: the relays to which an outbound-only node stays connected (its *homes*), and the relays through which a
 //! member is dialled.
+//!
+//! A *relay* is an ordinary node that passes traffic on, and a *tunnel* is a connection between two members through it. An
+//! *outbound-only* node has no open port, as behind NAT, so others reach it through the homes that its record lists. Any other
+//! member needs a relay only while the direct path to it fails.
 
 use crate::engine::{MemberView, View};
 use p2p_proto::v1::MemberState;
@@ -175,8 +179,8 @@ fn take_last_try_from_elsewhere(ranked: &mut [(Rank, &NodeId)]) {
     });
 }
 
-/// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left. The time is zero if the
-/// relay does not release its tunnels, or if another relay can take over.
+/// How much longer a tunnel `from` one member `to` another may be used, if its relay `via` has left; otherwise `None`. The time
+/// is zero if the relay does not release its tunnels, or if another relay can take over.
 pub fn remaining_tunnel_time(
     view: &View,
     from: &NodeId,

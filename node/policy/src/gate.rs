@@ -3,6 +3,10 @@
 //! A call must pass two sets of rules: the cluster's policy, which gives a [`Verdict`], and the node's own `access`. A rule
 //! *lists* a caller if its `allow` includes that caller. A policy that *audits* marks the calls that it would deny, but lets
 //! them pass. A workload is *placed* at the nodes, and under the users or bridges, that the policy names for it.
+//!
+//! The result is a `Decision`. Its `allowed` says whether this node may serve the call, and `is_left_to_provider` whether it may
+//! forward the call even if not. `identity` is the name under which the call goes on. `audited` marks a call that the policy
+//! would deny if it did not only audit.
 
 use super::{Allow, DefaultAccess, Policy, Rule, Rules};
 use p2p_types::{ClusterId, NodeId, Principal, Role, SpiffeId, TokenHolder};
@@ -129,7 +133,8 @@ impl fmt::Display for Requester<'_> {
     }
 }
 
-/// Runs `decide` with a typical caller among `callers`, who presents credentials at the provider and has the method in scope.
+/// Runs `decide` with a typical caller among `callers`, who presents credentials at the provider and has the method in scope. The
+/// tests of a policy and `p2pctl` use this, since they have no real call.
 pub fn as_caller<T>(callers: &Allow, cluster: &ClusterId, decide: impl FnOnce(&Requester<'_>) -> T) -> T {
     let principal = callers.example(cluster);
     let uid = if let Allow::User(uid) = callers { Some(*uid) } else { None };

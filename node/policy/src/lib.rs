@@ -171,7 +171,7 @@ impl Policy {
             .map(|workload| &workload.name)
     }
 
-    /// The first cluster that a rule names.
+    /// The first cluster that a rule names. A policy's tests take their made-up callers from that cluster.
     pub fn cluster(&self) -> Option<&ClusterId> {
         let mut callers = self.access.entries().iter().flat_map(|rule| &rule.allow);
         callers

@@ -78,7 +78,8 @@ macro_rules! id_type {
                 &self.0.text
             }
 
-            /// A number that identifies the id within this process only.
+            /// A number that identifies the id within this process only. It is a keyed hash of the text, so that maps and
+            /// comparisons need not read the text.
             pub fn tag(&self) -> u64 {
                 self.0.tag
             }

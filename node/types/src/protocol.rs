@@ -23,7 +23,7 @@ pub struct ProtocolRules {
     pub carries_connections: bool,
     /// A call wraps an HTTP request: its headers and status travel as metadata, and it ends by itself unless it is upgraded.
     pub carries_http: bool,
-    /// A listener admits only the callers that a rule names.
+    /// A listener admits only the callers that a rule names, because any web page can send bytes to a local port.
     pub needs_rule: bool,
     /// Instances on the caller's host rank before the other instances of its zone. Statistics cannot show that one rare path of a
     /// web server is broken, so a broken server must get no more than its share of the calls.

@@ -111,7 +111,8 @@ impl Scope {
         self.rights().any(|right| right == Right::Deploy(service.as_str()))
     }
 
-    /// Checks that a scope which may write does nothing else.
+    /// Checks that a scope which may write does nothing else. Its other globs would take the token to workers, which must not
+    /// receive a token that can change the cluster. Only issuing tokens is allowed beside writing.
     pub fn check_rights(&self) -> Result<(), MixedRights> {
         let writes = |glob: &MethodGlob| Right::of(glob).is_some_and(Right::writes);
         let only_issues = |glob: &MethodGlob| glob.whole_service().is_none() && glob.matches(ISSUE_TOKEN);

@@ -1,4 +1,7 @@
 //! The clock that callers pass in.
+//!
+//! Gossip and the balancer read no clock themselves, so tests can run them in virtual time. Unlike an `Instant`, this time can be
+//! made from any number.
 
 use std::{ops::Add, time::Duration};
 

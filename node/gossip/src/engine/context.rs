@@ -1,4 +1,6 @@
 //! What the parts of the engine have in common. State that only one part needs is private to that part.
+//!
+//! A node is *banned* while a coordinator's eviction of it applies.
 
 use super::{
     Effect, Event,

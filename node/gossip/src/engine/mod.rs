@@ -395,6 +395,7 @@ impl Engine {
             if cx.is_banned(&node) {
                 cx.membership.expel(now, &node);
             }
+            // The member has changed, so a dial that has failed before may work now.
             cx.membership.dials.retry_soon(&node);
             self.neighbours.update(cx, &node);
             self.missing.update(cx, &node);

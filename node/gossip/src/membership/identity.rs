@@ -1,4 +1,7 @@
 //! The identity of a node in failure detection.
+//!
+//! In SWIM, a member that was declared down stays down. So a node that restarts, or was wrongly declared down, goes on under a
+//! new identity: a later *life*, which replaces the earlier life everywhere.
 
 use p2p_types::{
     id::{Epoch, NodeId},
@@ -93,6 +96,8 @@ impl PartialEq for LifeId {
 
 impl Eq for LifeId {}
 
+/// foca keeps one identity per `addr`, and calls `win_addr_conflict` to choose between two. That key is the tag (a hash) of the
+/// node id, not the socket address, so each node has one life wherever it listens.
 impl foca::Identity for LifeId {
     type Addr = u64;
 

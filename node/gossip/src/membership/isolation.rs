@@ -1,4 +1,8 @@
 //! Whether this node may itself be cut off, and the verdicts that would then be wrong.
+//!
+//! A *verdict* is the statement that a member is down. To a node that is cut off, all members seem silent. If it gossiped its
+//! verdicts on its return, living members would be declared down everywhere. So verdicts that it reaches while it hears nobody
+//! stay local, and are dropped with the next message.
 
 use super::LifeId;
 use p2p_types::time::MonotonicTime;
@@ -9,6 +13,7 @@ pub(super) struct Isolation {
     last_contact: MonotonicTime,
     /// Members declared down since `last_contact`, only because they were silent.
     presumed_down: Vec<LifeId>,
+    /// Set on other evidence than silence: this node has lost all its relays.
     cut_off_until: MonotonicTime,
 }
 

@@ -493,8 +493,8 @@ impl Membership {
         }
     }
 
-    /// Ends the present life of an evicted member, which nobody monitors any more. If it is readmitted, it must come back as
-    /// a new life.
+    /// Ends the present life of an evicted member, which nobody probes any more. If it is readmitted, it must come back as a new
+    /// life.
     pub(crate) fn expel(&mut self, now: MonotonicTime, node: &NodeId) {
         if let Some(member) = self.swim.mirror.active(node) {
             let down = Member::new(member.id().clone(), member.incarnation(), State::Down);

@@ -1,4 +1,9 @@
 //! The packets to send, and who receives news about members.
+//!
+//! foca, the SWIM library, addresses its gossip to random members. Each node would then need a connection to every other node,
+//! and each connection costs both ends a TLS handshake. So gossip is redirected to the *audience*: this node's few neighbours, to
+//! which it stays connected anyway, and its guests, the nodes that have just connected. These spread news as far. Other packets,
+//! such as probes and their responses, keep their recipient.
 
 use super::{LifeId, MAX_PACKET, packet::Packet};
 use crate::queue::take_first;
@@ -43,7 +48,8 @@ impl Outbox {
         self.packets.push_back((to, packet));
     }
 
-    /// Redirects gossip from foca's random recipient `to` to the audience in turn.
+    /// Redirects gossip from foca's random recipient `to` to the audience in turn. The packet still goes to `to` while there is
+    /// no audience, or if it cannot be readdressed.
     pub(super) fn send_gossip(&mut self, to: LifeId, packet: Bytes) {
         self.turn = self.turn.wrapping_add(1);
         if !self.audience.is_empty() {
@@ -57,7 +63,8 @@ impl Outbox {
     }
 }
 
-/// Encodes `packet` for another recipient, with as many of its updates as fit.
+/// Encodes `packet` for another recipient, with as many of its updates as fit. The recipient is part of the header, and foca
+/// ignores gossip that is addressed to another node.
 fn readdress(packet: &[u8], to: &LifeId) -> Option<Bytes> {
     let mut decoded = Packet::read(packet).ok()?;
     decoded.header.dst = to.clone();

@@ -1,4 +1,7 @@
 //! Whether this node takes part in failure detection. A suspension silences it for a while, and leaving does so for good.
+//!
+//! A node is suspended while another process holds its id. Others respond to that process, so their silence would mean nothing
+//! here.
 
 use p2p_types::time::MonotonicTime;
 

@@ -1,4 +1,8 @@
 //! What foca may see of a packet or of a list of members.
+//!
+//! foca, the SWIM library, believes whatever it is given. So this filter keeps out what a faulty or stolen peer could abuse: a
+//! false source, epochs in the far future, members without signed records, and demands that this node *renew* itself (go on as a
+//! later life) too often. It also keeps out later lives of this node, which foca would declare down in response.
 
 use super::{
     LifeId,
@@ -161,7 +165,8 @@ impl Arrival<'_> {
     }
 }
 
-/// Addresses `packet` to `own` if it has news for a life that this process has since renewed. Returns its new encoding.
+/// Addresses `packet` to `own` if it has news for a life that this process has since renewed. Returns its new encoding. foca
+/// would ignore the packet, so two members that renew at once would ignore each other.
 pub(super) fn readdress(packet: &mut Packet, own: &LifeId) -> Result<Option<Bytes>, CodecError> {
     let to = &packet.header.dst;
     let is_this_process = to.node == own.node && to.epoch == own.epoch && to.instance == own.instance;

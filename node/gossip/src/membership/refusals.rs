@@ -1,4 +1,7 @@
 //! Refused connections as evidence against a member, and their reports to others.
+//!
+//! A refused connection shows that no process listens, which is stronger evidence than silence. Its report is an *accusation*:
+//! the more nodes accuse a suspect, the less time it has to refute.
 
 use super::{EVIDENCE_DELAY, LifeId};
 use foca::{Member, State};

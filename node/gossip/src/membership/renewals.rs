@@ -1,5 +1,8 @@
 //! The later lives of this node: its own renewals, and the *usurper*, a later life that others know and this process has not
 //! started.
+//!
+//! A life that was declared down stays down, so the node *renews* itself: it goes on as a later life. A usurper means that this
+//! node's disk or clock was set back, or that another process holds the same certificate.
 
 use super::{LifeId, RENEWAL_DELAY};
 use foca::Member;

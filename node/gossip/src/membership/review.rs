@@ -1,5 +1,9 @@
 //! Compares a packet with what this node knows, before foca applies it: what is news, what must wait, and what its sender must be
 //! sent.
+//!
+//! A *verdict* declares a member down. Another node's verdict may come from beyond a partition, so it is *early*, and waits,
+//! until the member has had time to refute it here. A member refutes a suspicion by raising its incarnation. A *tag* is the hash
+//! of a node id, which foca calls `addr`.
 
 use super::{
     CORRECTIONS_PER_PACKET, LifeId, mirror::Mirror, packet::Packet, receive::Arrival, suspicion::Suspicions,

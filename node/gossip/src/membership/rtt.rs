@@ -1,4 +1,7 @@
 //! Round-trip times that update within an otherwise unchanged view.
+//!
+//! The view of the cluster is an immutable snapshot, and each new view costs passes over all members. A time changes with every
+//! probe, so it is kept in atomics that all views share.
 
 use p2p_types::{id::NodeId, tag::ByNode, time::MonotonicTime};
 use std::{

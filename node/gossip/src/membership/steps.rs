@@ -191,6 +191,7 @@ impl Membership {
             self.swim.handle_timer(Timer::RemoveDown(life));
             self.dispatch_output(now);
         }
+        // Suspects could not refute while this node heard nobody, so they get their time again, and are notified.
         if self.suspicions.restart_after_silence(now, previous_contact) {
             self.notify_suspects(|_| true);
         }
@@ -275,6 +276,7 @@ impl Membership {
         for (to, packet) in output.packets {
             let Ok(header) = Packet::header_of(&packet) else { continue };
             self.health.record_sent(&header.src, header.src_incarnation);
+            // Only gossip can go to any member, so only gossip is redirected to the neighbours.
             if header.message == Message::Gossip {
                 self.outbox.send_gossip(to, packet);
             } else {

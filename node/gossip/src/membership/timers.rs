@@ -1,4 +1,6 @@
 //! foca's timers, ordered by due time.
+//!
+//! foca, the SWIM library, has no clock: it requests timers, and its driver hands each back when it is due.
 
 use super::{LifeId, settings::GOSSIP_PERIOD};
 use foca::Timer;

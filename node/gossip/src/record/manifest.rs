@@ -1,4 +1,7 @@
 //! Signed manifests: created from this node's records, and verified when received from others.
+//!
+//! A node, the *owner*, publishes one *state*: its records, and a *manifest* that lists them by hash. One signature over the
+//! manifest thus covers all records, and any peer can pass the state on.
 
 use super::{
     Keyring, MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS, SIGNATURE_CONTEXT, Signer,
@@ -191,7 +194,8 @@ impl OwnRecords {
     }
 }
 
-/// The kind of the records of HTTP services, and of names with a hyphen. [`RecordKind`] has no name for it.
+/// The kind of the records of HTTP services, and of names with a hyphen. [`RecordKind`] has no name for it. These services have a
+/// kind of their own so that release 0.2.0 skips them: it cannot parse hyphens, and would take HTTP for gRPC.
 const EXTENDED_SERVICE: i32 = 4;
 
 /// The kind under which `service` is published.

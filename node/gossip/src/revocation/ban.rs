@@ -1,4 +1,8 @@
 //! Decides who is evicted.
+//!
+//! An evicted node is *banned* until it is readmitted. Coordinators elect no leader, and one of them may be stolen, so every node
+//! computes the outcome from the statements of all, in a way that does not depend on their order. An id is *reassigned* when a
+//! new holder gets it, which voids the certificates of earlier holders.
 
 use super::MAX_COUNTER;
 use p2p_proto::v1::{BanChanges, NodeEviction};

@@ -1,4 +1,8 @@
 //! This coordinator's own log.
+//!
+//! A coordinator numbers its revocations in a *log*, and signs runs of them as *segments*. Nodes compare the numbers that they
+//! have, so a number must never stand for two contents. A coordinator that finds its numbers reused, as after a restored backup,
+//! therefore *reopens* its log: it signs everything again in a new log. To *fold* is to replace many small segments with one.
 
 use super::{
     MAX_ENTRIES, MAX_LOGS, MAX_OF_SIGNER, MAX_SKEW, SegmentRefusal, Segments, has_expired,

@@ -1,4 +1,7 @@
 //! Sets of numbers, stored as disjoint ranges.
+//!
+//! They record which entries of a coordinator's revocation log a node has seen. These numbers are mostly consecutive, so a few
+//! ranges describe a long log.
 
 use p2p_proto::v1::RevocationRange;
 use std::collections::BTreeMap;

@@ -1,4 +1,8 @@
 //! A signed run of a coordinator's log.
+//!
+//! A coordinator numbers its revocations in a log, and signs a run of them as one *segment*, which any node can then pass on. A
+//! log's own number is the time at which it was opened, in Unix milliseconds. That is why it is checked against the clock like an
+//! epoch.
 
 use super::{
     MAX_BODY_BYTES, MAX_COUNTER, MAX_ENTRIES, MAX_SKEW, MAX_SUBJECT_BYTES, MAX_TOKEN_ID_BYTES,

@@ -1,4 +1,8 @@
 //! The merged segments of all coordinators.
+//!
+//! A coordinator numbers its revocations in a *log*, and signs runs of them as *segments*. It may later *fold* small segments
+//! into one, which replaces them. A node's *positions* list the numbers that it has of each log, so that a peer can send what it
+//! lacks.
 
 use super::{
     EMPTY_LOG_RETENTION, MAX_LOGS, MAX_OF_SIGNER, MAX_REVOCATIONS, MAX_SEGMENTS, MAX_SIGNERS, MAX_SKEW,

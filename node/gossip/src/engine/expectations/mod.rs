@@ -1,5 +1,6 @@
 //! The members that a node expects to be in the cluster. A member is expected from when the node first sees it until it retires
-//! or is evicted. The absence of an expected member can become a *finding*: a problem that is reported to the operator.
+//! or is evicted. The absence of an expected member can become a *finding*: a problem that is reported to the operator. The
+//! caller saves the list, because the view is not stored: after a power cut, nobody would miss a host that stays off.
 //!
 //! | A member that is | has |
 //! |---|---|
@@ -112,7 +113,7 @@ impl Expectations {
                 member.is_overdue = is_overdue;
                 self.is_unsaved = true;
             }
-            // `follow` has decided about the members in the view.
+            // `update_from` has decided about the members in the view.
             if view.members.contains_key(node) {
                 return true;
             }

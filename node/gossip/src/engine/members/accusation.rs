@@ -1,4 +1,8 @@
 //! Reports of refused connections, exchanged between members.
+//!
+//! If a member's host refuses a connection, no process listens there. Such an *accusation* is stronger evidence than silence, so
+//! failure detection gives an accused member less time to refute. The member refutes by raising its *incarnation*, a counter
+//! within one life.
 
 use crate::{
     engine::{FrameError, context::Context, limits::error_budget::AccusationCheck},

@@ -1,4 +1,5 @@
-//! The defence of this node's id against later lives that others know.
+//! The defence of this node's id against later lives that others know. A *life* is one identity of a node, and its *epoch* rises
+//! with each start. Others follow only the latest life, so they would ignore this process.
 //!
 //! The node takes a higher epoch if others know a later life of it. If this keeps happening, and each time records signed with
 //! this node's own key prove the later life, a duplicate process is using the same id. Both processes then raise the alarm and

@@ -1,4 +1,7 @@
 //! When to look for further members: at the seeds, and among the members that are down.
+//!
+//! A *seed* is a configured address at which a node looks for its cluster. A member is *active* while it is alive or suspect, and
+//! *lost* once it is down.
 
 use crate::{
     engine::{Effect, context::Context},

@@ -1,4 +1,6 @@
 //! A bounded log of the evidence for and against members.
+//!
+//! It lets an operator see why a member's state has changed, and which node reported that.
 
 use crate::{
     engine::{Event, View, context::Context},

@@ -1,4 +1,7 @@
 //! Coordinators' statements about members: that they are evicted, or are not expected back.
+//!
+//! An eviction bans a node until it is readmitted. The two *notices* ban nobody: `forget` concerns one start (epoch) of a member
+//! and expires, while `retire` covers all starts up to an epoch and never expires.
 
 use crate::revocation::{Bans, Notice, has_expired};
 use p2p_proto::v1::{Revocation, revocation::What};
@@ -38,7 +41,7 @@ impl Evictions {
         }
     }
 
-    /// As [`Bans::decide`].
+    /// Puts the recorded evictions into effect. If [`Bans::decide`] finds a change, returns who was banned before.
     pub(crate) fn decide(&mut self) -> Option<BTreeSet<NodeId>> {
         let before = self.bans.decide()?;
         self.changed.extend(before.symmetric_difference(self.bans.banned()).cloned());

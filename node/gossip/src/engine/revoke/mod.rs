@@ -1,5 +1,8 @@
 //! Revocations at this node: restored from disk, signed in its name, and dropped once they have expired. [`exchange`]
 //! spreads them.
+//!
+//! Each coordinator numbers its revocations in its own *log*, and signs runs of them as *segments*. A node's *positions* list the
+//! numbers that it has of each log. To *fold* segments is to sign many small segments again as one.
 
 pub(super) mod ban;
 mod clock;
@@ -200,6 +203,7 @@ impl Revocations {
         self.segments.forget_empty(&own, unix_s);
         cx.evictions.expire(unix_s);
         let Some(chain) = chain else { return changed };
+        // Others refuse a log that was opened while the clock was far ahead, so a new log replaces it.
         if self.segments.is_ahead(&own, unix_ms) {
             self.reissue(cx, now, unix_ms);
             changed = true;

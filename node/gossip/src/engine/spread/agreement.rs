@@ -1,4 +1,7 @@
 //! How long this node's records have differed from those of others.
+//!
+//! The metric `p2p_gossip_difference_seconds` reports that time. A short difference is normal while news spreads, but minutes
+//! mean that updates do not arrive here.
 
 use p2p_types::MonotonicTime;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! The repair of what pushes have missed: nodes compare digests of their records, and send each other the difference.
+//!
+//! A *digest* describes ranges of owners by their hashes. A range that differs is described in more detail in the response, until
+//! the owners are named. A *snapshot* is a response with many states, as a newcomer gets.
 
 use super::{
     agreement::Agreement,

@@ -1,4 +1,7 @@
 //! How new states spread: the owner pushes its state, the others offer its version, and whoever lacks it requests it.
+//!
+//! A *state* is the signed set of records that one node, its *owner*, publishes about itself. Several neighbours pass on the same
+//! news, so offering only the version lets the state itself travel to each node once.
 
 use super::{
     states::{self, MAX_FORWARDED_REPAIRS},

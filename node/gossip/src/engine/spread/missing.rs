@@ -1,4 +1,7 @@
 //! Active members whose present records have not arrived by themselves, and the requests for them.
+//!
+//! Failure detection can hear of a member before its signed records arrive, and without them the member cannot enter the view.
+//! The records are usually on their way, so each request waits a little first.
 
 use super::states;
 use crate::engine::{context::Context, members::neighbours::Neighbours};

@@ -7,7 +7,8 @@ use crate::{
 use p2p_types::MonotonicTime;
 use std::time::Duration;
 
-/// How long a node that has lost its relays assumes that its own network is at fault. After that, the relays may be gone.
+/// How long an outbound-only node that has lost its relays, through which others reach it, assumes that its own network is at
+/// fault. After that, the relays may be gone.
 const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -33,7 +34,8 @@ impl OwnState {
         self.sequence = 0;
     }
 
-    /// Signs and stores `records`. Returns whether that made a new state.
+    /// Signs and stores `records`. Returns whether that made a new state. Unchanged records make no new state, because every
+    /// member would have to verify it. Once the node is leaving, it stays so.
     pub(crate) fn publish(
         &mut self,
         cx: &mut Context,

@@ -1,4 +1,6 @@
 //! Spreading the cluster's policy. Only stamps are pushed and compared; the document goes to whoever lacks it.
+//!
+//! A *stamp* is the small value that identifies a signed version and orders it among others; the greater stamp wins.
 
 use super::wanted::Wanted;
 use crate::{
@@ -21,9 +23,10 @@ pub struct PolicyVersions {
     pub discarded: Option<Arc<Revision>>,
     /// Why the last offer was refused, unless another was accepted since.
     pub refusal: Option<PolicyRefusal>,
-    /// Whether a policy is known to exist, whose signer is evicted.
+    /// Whether a policy is known to exist whose signer is evicted. A node without a policy then knows that its cluster has one.
     pub orphaned: bool,
-    /// The highest version that a peer has offered, even if this node could not accept it.
+    /// The highest version that a peer has offered, even if this node could not accept it. A version that is applied here must
+    /// exceed it.
     pub offered: u64,
 }
 
