@@ -62,7 +62,7 @@ pub(crate) struct Failure {
     pub(crate) code: &'static str,
     /// What happened, and what to do next.
     pub(crate) message: String,
-    /// Whether the message says that nothing was changed.
+    /// Whether the message says that nothing was changed. `init`, `join` and `leave` then do not say so a second time.
     pub(crate) says_unchanged: bool,
     /// Whether the message is printed as it is. Any other message may quote a secret, and is redacted.
     pub(crate) is_verbatim: bool,

@@ -1,4 +1,6 @@
 //! HTTP GET requests to the node, with the CA, certificate and token of the session.
+//!
+//! `health` and `metrics` use it, because they print the node's HTTP endpoints instead of calling gRPC methods.
 
 use crate::{
     error::Failure,

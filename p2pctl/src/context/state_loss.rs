@@ -1,5 +1,8 @@
 //! A coordinator that has lost its revocations accepts no admin certificate, not even the certificate in root's context on its
 //! own host. Root then reaches it over the socket.
+//!
+//! Without its list, the node cannot tell whether a certificate was revoked. At the socket, the Unix user identifies the caller,
+//! so root needs no certificate there.
 
 use super::{CERTIFICATES, SOCKET};
 use crate::{cli::GlobalOptions, output::Output, session::Session};

@@ -10,6 +10,7 @@ pub(crate) fn refuse_empty_credentials(global: &GlobalOptions) -> Result<(), Fai
     if is_blank && global.token_is_flag() {
         return Err(Failure::usage("--token is empty").hint("Pass the token itself, @FILE, or - for stdin"));
     }
+    // The parser treats an empty variable as unset, so a variable that exists but has given no value is empty.
     let variables = [
         ("P2PCTL_TOKEN", global.token.is_some() && !is_blank),
         ("P2PCTL_CERT", global.cert.is_some()),

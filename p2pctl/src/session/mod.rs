@@ -385,8 +385,10 @@ impl<'a> Session<'a> {
     fn options_without_token(&self) -> Result<ConnectOptions, Failure> {
         let mut options = ConnectOptions::new(self.endpoint());
         options.others = self.other_endpoints()?;
+        // With several endpoints, slow calls get a health check beside them, so that a silent node is left for the next one.
         options.monitors_nodes = !options.others.is_empty();
         options.timeout = self.global.timeout;
+        // Slow operations, such as a reload, get more time than the default timeout, but not more than an explicit `--timeout`.
         options.strict = self.global.timeout_given();
         self.load_certificates(&mut options, [&self.global.ca, &self.global.cert, &self.global.key])?;
         Ok(options)

@@ -12,6 +12,7 @@ use std::{
 
 /// The minimum length of a passphrase, in characters: nothing limits the attempts of somebody who has the file.
 const MIN_PASSPHRASE: usize = 12;
+/// The byte order mark, which some editors put at the start of a file.
 const BOM: char = '\u{feff}';
 /// The most bytes read as a passphrase.
 const MAX_PASSPHRASE_LEN: u64 = 4096;

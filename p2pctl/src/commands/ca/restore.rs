@@ -56,6 +56,7 @@ struct Restored<'a> {
 pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let cert = args.files.cert();
     let key = args.files.key();
+    // An existing key or an unfit file fails the command before the user is prompted for the passphrase.
     check_free(&key).map_err(failure)?;
     let encrypted = read(&args.file)?;
     sealed::check(&encrypted).map_err(|error| with_file_name(&args.file, error))?;
@@ -73,6 +74,8 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
     output.note(&format!("Restored {} as it was on {made_at}. If the root was rotated after that, the cluster no longer trusts this CA.", ca.subject()));
+    // The default `--ca-dir` is below the working directory, but a host that `p2pctl init` sets up keeps its CA in
+    // `CERTIFICATES`.
     let is_at_default_path = key == Path::new("certs/ca_key.pem");
     if is_at_default_path && Path::new(CERTIFICATES).is_dir() {
         output.note(&format!(

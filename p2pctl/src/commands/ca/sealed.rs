@@ -6,7 +6,8 @@ use age::{DecryptError, scrypt};
 
 /// log2 of scrypt's cost, which amounts to about half a second and 128 MiB.
 const WORK_FACTOR: u8 = 17;
-/// The highest cost accepted when decrypting.
+/// The highest cost accepted when decrypting. The file states its own cost, so without a limit it could demand any amount of
+/// memory.
 const MAX_WORK_FACTOR: u8 = 20;
 
 const ARMOR: &[u8] = b"-----BEGIN AGE ENCRYPTED FILE-----";

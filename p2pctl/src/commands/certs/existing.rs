@@ -30,6 +30,8 @@ pub(super) fn early_expiry_note(written: &[PathBuf], days: u32) -> Option<String
 }
 
 /// A warning if both `certs` and the working directory have a CA key of one cluster, as an earlier `generate_certs.sh` left them.
+/// A coordinator rotates only the key in its working directory, so the copy in `certs` goes stale. No warning is needed if
+/// `certs` has the newer root.
 pub(super) fn second_ca_warning(out: &Path) -> Option<String> {
     if out != Path::new("certs") {
         return None;

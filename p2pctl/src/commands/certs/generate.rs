@@ -1,4 +1,8 @@
 //! `p2pctl certs generate`
+//!
+//! A coordinator that starts without certificates creates a CA and its own certificate, but none for a worker or an admin. A new
+//! CA would be a second cluster, whose nodes the first refuses. So with default arguments, the command looks for such an existing
+//! CA and adds to it (`adopt_coordinator_files`, `refuse_second_ca`).
 
 use super::existing::{early_expiry_note, role_of_node, second_ca_warning};
 use crate::{

@@ -43,6 +43,7 @@ pub(crate) struct IssueArgs {
 /// Runs the verb.
 pub(crate) fn run(args: IssueArgs, output: &Output) -> Outcome {
     let out = super::generate::ca_elsewhere(&args.out).map_or(args.out, PathBuf::from);
+    // The files of admins and nodes are named alike, so `--force` would overwrite a node's certificate and key.
     if let Some(role) = role_of_node(&out, &args.admin) {
         let message = format!("{}_cert.pem is the certificate of a {role}; nothing was written", args.admin);
         return Err(Failure::other(message).hint("Give the admin another name"));

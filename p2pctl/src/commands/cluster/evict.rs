@@ -1,4 +1,8 @@
 //! `p2pctl cluster evict`
+//!
+//! Evicting a coordinator voids all that it has signed. That affects other nodes in two ways: the members that it has vouched for
+//! are banned with it, and its own bans end. Those bans are its evictions, and its handovers of a name to a new host, which ban
+//! the name's *former holder*. With `--keep-bans`, the connected coordinator first signs those bans again, so that they last.
 
 use super::receipt::{OtherBans, line, unconfirmed};
 use crate::{

@@ -1,4 +1,6 @@
 //! Evidence on a member's state, as table cells.
+//!
+//! A piece of evidence is one event that has changed or confirmed a node's view of a member, such as a failed probe.
 
 use super::nodes::tone;
 use crate::output::table::Cell;

@@ -135,6 +135,7 @@ fn addresses(node: &NodeInfo, detail: Detail) -> String {
     if !node.via.is_empty() {
         return format!("{addresses} via {}", node.via.join(",")).trim_start().to_owned();
     }
+    // An outbound-only node advertises no address. Without a relay, only nodes on its LAN reach it, at its `local_address`.
     if !node.outbound_only {
         return addresses;
     }

@@ -90,6 +90,7 @@ impl Watched for Report {
     fn without_volatile(mut self) -> Self {
         // In a large cluster the number differs at each poll, so only whether any member is missing is compared.
         self.missing_members = self.missing_members.min(1);
+        // The texts of a finding may quote figures, so only its other fields are compared.
         for finding in &mut self.findings {
             finding.what.clear();
             finding.summary.clear();

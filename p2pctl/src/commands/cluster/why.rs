@@ -58,6 +58,7 @@ fn reporter_of(explanation: &WhyResponse) -> Option<&str> {
         .rev()
         .take_while(is_suspect_or_down)
         .find(|evidence| evidence.kind != "ran_out")?;
+    // A "rumour" is the report of another node, which `by` names.
     if latest.kind == "rumour" { Some(latest.by.as_str()) } else { None }
 }
 

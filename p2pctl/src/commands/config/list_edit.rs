@@ -1,4 +1,7 @@
 //! An edit of one list in a node's file, which is either applied by a reload or undone.
+//!
+//! `listeners add` and `listeners remove` use it. A *drop-in* is a further configuration file, which other tools install in a
+//! directory beside the node's file. The node appends the drop-ins' items to the list, but p2pctl edits only the node's own file.
 
 use super::{
     edit::as_block,

@@ -1,4 +1,8 @@
 //! `p2pctl config set`, and the code shared with `unset`.
+//!
+//! An edit passes three stages before it is written. `plan` computes the new text. `check` validates that text as a
+//! configuration. `preflight` tests the files and ports that it names on this host. Neither check refuses an edit for an error
+//! that the file had before in another key, so that a broken file can be repaired step by step.
 
 use super::{
     edit::{EditError, edit},

@@ -1,4 +1,6 @@
 //! The hidden verb that each child of `p2pctl dev` runs: the daemon, until its stdin closes.
+//!
+//! The stdin is a pipe from the parent, so no node outlives `p2pctl dev`, even if that is killed.
 
 use crate::{error::Failure, output::Output};
 use clap::Args;

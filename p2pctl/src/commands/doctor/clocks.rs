@@ -1,4 +1,7 @@
 //! Clock skew between nodes.
+//!
+//! Nodes check the validity of tokens and certificates by their own clocks. No clock is known to be right, not even that of
+//! p2pctl's host, so the median serves as the reference.
 
 use super::survey::ClockOffset;
 use p2p_proto::v1::Finding;

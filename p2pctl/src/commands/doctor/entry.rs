@@ -73,8 +73,9 @@ pub(super) async fn findings(
     findings
 }
 
-/// Reports the leases that expire soon. A healthy instance keeps its lease, so only the nodes with such
-/// an instance are examined. The requests go through `entry`, and so reach nodes behind NAT.
+/// Reports the registrations whose lease (`services register --lease`) expires soon, after which the node removes them. A healthy
+/// instance keeps its lease, so only the nodes with an instance that does not serve are examined. The requests go through
+/// `entry`, and so reach nodes behind NAT.
 async fn expiring_leases(
     entry: &Connection,
     session: &Session<'_>,
@@ -140,7 +141,8 @@ async fn policy_findings(entry: &Connection) -> Result<Vec<Finding>, CallError> 
     Ok(findings)
 }
 
-/// The wide rules that `policy allow` of 0.3.0 wrote, unless the policy allows by default.
+/// The wide rules that `policy allow` of 0.3.0 wrote, unless the policy allows by default. A wide rule lists `admin`, `node` or
+/// `token`, and trusts any node to forward a caller's certificate (`*` in its `via`).
 fn wide_rules(draft: &Draft) -> Vec<Finding> {
     if draft.policy().default == DefaultAccess::Allow {
         return Vec::new();

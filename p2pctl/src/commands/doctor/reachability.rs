@@ -1,4 +1,8 @@
 //! Broken connections between nodes, as each node reports them. A [`Leg`] is one node's report on its connection to one member.
+//!
+//! A node lists only the legs that have a problem. A leg's `reason` says why the member has not responded directly, `via` names
+//! the relay through which it has responded instead, and `stalls` means that TCP connects but nothing follows. One leg cannot
+//! tell a stopped member from a firewall between two hosts, so the legs of all nodes to the same member are compared.
 
 use p2p_node::diagnose::cluster;
 use p2p_proto::v1::{ExamineResponse, Finding, Leg, MemberState};

@@ -1,4 +1,8 @@
 //! Gets from each node its clock and its own findings.
+//!
+//! The *entry node* is the node to which p2pctl is connected. Each other node is dialled at its own address, because no node can
+//! prove an admin's certificate to another. In this file, `options.role` is set if the caller's token may write: a stolen worker
+//! could use such a token, so it is sent only to nodes with a coordinator's certificate.
 
 use super::reachability::NodeView;
 use crate::{

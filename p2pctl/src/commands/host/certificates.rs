@@ -77,6 +77,7 @@ impl NewCluster<'_> {
         let directory = directory(&files.cert);
         let all = [&files.cert, &files.key, &files.ca_cert, &files.ca_key];
         let are_in_one_directory = all.iter().all(|file| file.parent() == Some(directory));
+        // A rename can replace only one directory, and only an empty one. Otherwise the files are written in place.
         if !are_in_one_directory || !is_empty(directory) {
             self.issue(settings, files)?;
             return set_owner(files, owners);
@@ -114,6 +115,8 @@ impl NewCluster<'_> {
         if has_ca {
             issue_admin_once(files)?;
         } else {
+            // A new CA means a new cluster. If an earlier node's mark of having run stayed, the first start would be taken for a
+            // loss of state.
             p2p_identity::start_mark::clear(&files.cert)
                 .map_err(|error| Failure::other(error.to_string()))?;
         }

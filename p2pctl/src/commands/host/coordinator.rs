@@ -133,7 +133,8 @@ pub(super) async fn members(
     }
 }
 
-/// Checks that the coordinator at one of `addresses` accepts the certificate of `identity`.
+/// Checks that the coordinator at one of `addresses` accepts the certificate of `identity`. A revocation is a definite
+/// response, so no further address is tried after it.
 pub(super) async fn check_accepted(
     addresses: Vec<SocketAddr>,
     identity: &NodeIdentity,

@@ -45,6 +45,7 @@ fn load() -> Result<Config, Vec<String>> {
 pub(super) fn denied_files(config: &Config) -> Vec<String> {
     let mut files = files_to_read(config);
     files.retain(|path| path.is_file());
+    // An error that root gets too is not about rights, so it is not reported here.
     let loads_as_root = load().is_ok();
     let errors = as_node(|| {
         let mut errors = Vec::new();

@@ -2,6 +2,10 @@
 //!
 //! An attacker may control the node's user. So a request can do only two things: change the node's block in `/etc/hosts`, within
 //! the reserved names and addresses, and load an nftables table that has no parameters.
+//!
+//! The node has no root rights, but needs both. The block in `/etc/hosts` lets clients resolve the names of the node's listeners.
+//! The table marks each loopback connection with its Unix user, so that the node can identify a client that has already closed
+//! its socket. Standard input and output are the node's connection to the socket.
 
 use crate::{
     error::{Exit, Failure, Outcome},

@@ -1,4 +1,6 @@
 //! Lets root see files as the node's user does.
+//!
+//! p2pctl often runs as root, who can open any file. A check as root would pass a configuration whose files the node cannot read.
 
 use super::rights::USER;
 use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgrouplist, getgroups, setegid, seteuid, setgroups};

@@ -85,6 +85,7 @@ async fn set_up(args: &JoinArgs, step_timeout: Duration, setup: &mut Setup<'_>) 
         (None, Err(failure)) => return Err(failure.clone()),
     };
     if settings.config.outbound_only {
+        // An outbound-only node also tries the proxy in `HTTPS_PROXY`, and may have no other way to its coordinator.
         p2p_transport::connect::allow_proxy();
     }
     let files = setup.install_root.identity(&settings.config);

@@ -1,4 +1,7 @@
 //! `p2pctl leave`
+//!
+//! A node that merely stops is expected back, and the others report it as missing. So `leave` *retires* the node: it leaves a
+//! request in the state directory, and the node then announces at its stop that it will not return.
 
 use super::{
     HostOptions, certificates, helper,

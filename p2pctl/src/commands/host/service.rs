@@ -217,7 +217,7 @@ pub(super) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Finds the running node, if there is one.
+    /// Finds the running node, if there is one. A running node holds the lock, and has written its process id into the file.
     pub(super) fn find(install_root: &InstallRoot) -> Result<Option<Self>, Failure> {
         let path = install_root.at(STATE_DIRECTORY).join("lock");
         let failed = |error: io::Error| Failure::other(format!("cannot read {}: {error}", path.display()));

@@ -93,6 +93,7 @@ impl Settings {
         if draft.socket {
             more.push(("listen_socket", Value::from(SOCKET)));
         }
+        // By default, a node listens on IPv4 only, where peers that use IPv6 could not reach it.
         let names_ipv6 = options.advertise.iter().any(|address| address.ip.is_ipv6())
             || draft.coordinator_addresses.iter().any(|address| address.starts_with('['));
         if names_ipv6 || advertise::is_ipv6_only() {

@@ -171,6 +171,7 @@ impl<'a> Setup<'a> {
             return Ok(NodeProcess::find(&self.install_root)?.is_some());
         }
         let is_newly_installed = service::install_unit(&self.install_root, dry_run)?;
+        // A new unit is neither enabled nor active, and after a dry run it does not even exist, so systemd is not asked.
         let enabled = !is_newly_installed && service::is_enabled(&self.install_root).await?;
         if !enabled && !dry_run {
             service::enable(&self.install_root).await?;

@@ -1,4 +1,9 @@
 //! `p2pctl listeners add`
+//!
+//! A listener has no TLS, so the node tells which *workload* (a caller that the policy names) a client is by its Unix user or its
+//! container's bridge. A listener with `--workload` instead takes every client for that workload, so its address must never be
+//! widened. A listener *covers* an address if it accepts that address's connections, as a wildcard does on its port. Two
+//! listeners *overlap* if either covers the other's address.
 
 use super::{KEY, address, await_protocol, policy_listeners, report, target};
 use crate::{

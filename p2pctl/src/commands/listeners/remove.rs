@@ -47,6 +47,7 @@ pub(crate) struct RemoveArgs {
     edit: ListOptions,
 }
 
+/// Parses `--listen`. In NAME:PORT, the name is a listener's host name, from which its loopback address is derived.
 fn socket_address(text: &str) -> Result<SocketAddr, &'static str> {
     if let Some((name, port)) = text.split_once(':')
         && let (Ok(name), Ok(port)) = (name.parse::<HostName>(), port.parse())

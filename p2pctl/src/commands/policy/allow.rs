@@ -1,4 +1,8 @@
 //! `p2pctl policy allow`
+//!
+//! A *workload* is a caller that the policy names by its nodes, and by its Unix user or bridge. A `Draft` is the policy while it
+//! is edited, with the warnings so far. Different rules may decide different methods of one service; a *part* is the methods that
+//! one rule decides.
 
 use super::{
     check,

@@ -1,4 +1,8 @@
 //! `p2pctl policy disallow`
+//!
+//! Removing a caller from a rule need not lock it out: another entry, the default or audit mode may still admit it. So after the
+//! edit, the command looks for such an `Admission` in each *part* of the named methods, that is, in each set of methods that one
+//! rule decides.
 
 use super::{
     edit::{EditOptions, refused_edit},

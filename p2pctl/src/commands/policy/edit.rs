@@ -139,6 +139,8 @@ impl EditOptions {
             let mut draft = draft_of(&before)?;
             edit(&mut draft).await?;
             let document = draft.finish().map_err(refused_edit)?;
+            // An empty document means that the cluster has no policy, and that the edit has changed nothing. A coordinator would
+            // refuse to apply it.
             if self.dry_run || document.is_empty() {
                 let diff = between("policy", &before.document, "policy", &document);
                 return propose(draft, &document, &diff, session, output).await;

@@ -1,4 +1,8 @@
 //! The options `--listen` and `--by-name` of `p2pctl policy allow`.
+//!
+//! Both add a listener to the policy, which each node of the workload then opens on loopback. A TCP or HTTP listener leads to one
+//! service, and a gRPC listener to all services of a namespace, so the service's protocol must be found first. `is_file` means
+//! that the command edits a file (`--file`), and so should work without a cluster.
 
 use super::{edit::refused_edit, methods};
 use crate::{

@@ -1,4 +1,7 @@
 //! The clients of the last minute that a change of the policy locks out.
+//!
+//! `apply`, `rollback`, `diff` and `default` warn of them. Each caller in the cluster's statistics is tried against the old and
+//! the new policy. The statistics give only the caller's name, so the decision is made for a typical caller of that name.
 
 use crate::session::Session;
 use p2p_policy::{Allow, Decision, NameGlob, Policy, as_caller};
@@ -119,6 +122,8 @@ impl RecentCaller {
         if self.needs_rule { decision.without_defaults() } else { decision }
     }
 
+    /// Whether the caller is an admin who may call `path` through a worker. A worker is trusted to forward an admin's certificate
+    /// only if the rule's `via` names it, so a change of `via` alone can lock an admin out.
     fn is_admitted_through_worker(&self, policy: &Policy, path: &str) -> bool {
         let worker =
             SpiffeId::new(self.cluster.clone(), Role::Worker, "any-worker".parse().expect("a valid id"));

@@ -1,4 +1,8 @@
 //! The entry of `providers` that `p2pctl policy allow` writes.
+//!
+//! `providers` says which nodes may provide a service, so that no other host can take its calls. A cluster refuses a policy that
+//! newly names a service without such an entry. Unless the user lists the nodes, the entry gets the members that *announce* the
+//! service now, that is, have registered it.
 
 use super::edit::refused_edit;
 use crate::{

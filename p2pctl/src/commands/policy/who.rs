@@ -1,4 +1,7 @@
 //! `p2pctl policy who`
+//!
+//! Different rules may decide different methods of one service, so the methods are split into *parts*, and each part gets its own
+//! rows. An `Admission` says that a caller may call a part, by which rule or default, and through which nodes.
 
 use super::{
     edit::{draft_of, warn},

@@ -90,6 +90,7 @@ pub(crate) async fn run(args: &BroadcastArgs, session: &Session<'_>, output: &Ou
         role: args.role.map(|role| role.to_string()).unwrap_or_default(),
         labels: labels::by_name(&args.labels)?,
     };
+    // As with `rpc call`, a rate limit's refusal of the user's own call is reported instead of being waited out.
     let connection = session.connect().await?.waiting_for_rate_limits(std::time::Duration::ZERO);
     let mut results = session.response(connection.broadcast(request)).await?;
     if !output.format().is_structured() {

@@ -75,6 +75,7 @@ pub(crate) async fn run(args: &CallArgs, session: &Session<'_>, output: &Output)
     let without_waiting = connection.waiting_for_rate_limits(std::time::Duration::ZERO);
     let descriptors = connection.descriptors(args.method.service(), args.method.method());
     let method = find_method(session.lookup("p2pctl rpc list", descriptors).await?, &args.method)?;
+    // These responses contain a token, which must not end up in a file that all users can read.
     if matches!(method.output().full_name(), "p2p.v1.IssueTokenResponse" | "p2p.v1.CreateJoinTokenResponse") {
         output.prepare_for_secret()?;
     }

@@ -3,6 +3,9 @@
 //! - Only a name: standard input and output carry one connection to that TCP service (`over_stdio`).
 //! - A name and `--listen`: a local port leads to that TCP or HTTP service (`Port`, with a `path`).
 //! - Only `--listen`: a local port takes calls and HTTP requests for all services (`Port`, without a `path`).
+//!
+//! Every connection is forwarded with the caller's credentials. So the port listens only on loopback, and by default refuses
+//! other Unix users. It also refuses web pages of other origins, whose requests come from the user's own browser.
 
 use crate::{
     commands::until_interrupted,
@@ -222,7 +225,8 @@ impl AsyncWrite for Stdout {
     }
 }
 
-/// The `overdue` check of a call whose writes have no timeout.
+/// The `overdue` check, which the transport polls while a write to the client waits, and which could end the call. Here, writes
+/// have no timeout.
 fn never_overdue<B>(_body: &mut B, _context: &mut Context<'_>) -> Poll<HeaderMap> {
     Poll::Pending
 }

@@ -1,4 +1,8 @@
 //! Requests an ID token from GitHub Actions.
+//!
+//! An ID token is a short-lived OpenID Connect token in which GitHub attests the job's repository and workflow. `token exchange`
+//! trades it for an access token, so that the job stores no secret. Its *audience* names whom it is meant for, and must match
+//! that of a coordinator's rule.
 
 use crate::{
     error::Failure,

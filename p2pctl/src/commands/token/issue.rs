@@ -97,6 +97,7 @@ fn scope(args: &IssueArgs) -> Result<Scope, Failure> {
         policy: args.policy,
     };
     let mut globs = permissions.globs();
+    // `--may-issue` would be useless without the right to call the method that issues tokens.
     if !args.may_issue.is_empty() && !globs.iter().any(|glob| glob == ISSUE_TOKEN) {
         globs.push(ISSUE_TOKEN.to_owned());
     }

@@ -98,6 +98,8 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
 
 /// The tokens to revoke. Exactly one of the three options must select them, so that no option is silently ignored.
 fn revocation_target(args: &RevokeArgs, session: &Session<'_>) -> Result<What, Failure> {
+    // This verb shares `--token` with the global option, which may come from `P2PCTL_TOKEN`. That is the caller's own token,
+    // which must not be revoked by accident.
     let token = if session.global().token_is_flag() { args.token.as_ref() } else { None };
     match (&args.jti, token, &args.subject) {
         (Some(jti), None, None) => Ok(What::Jti(jti.clone())),

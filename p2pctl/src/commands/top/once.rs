@@ -76,6 +76,7 @@ pub(super) async fn run(
         // A silent node has made this take seconds, in which the members may have changed.
         if model.stats.as_ref().is_some_and(|stats| !stats.missing.is_empty()) {
             model.update(poller.stats().await);
+            // `cluster` returns either the services or the status, and both are needed.
             for wants_status in [false, true] {
                 for update in poller.cluster(wants_status).await? {
                     model.update(update);

@@ -108,6 +108,7 @@ pub(super) fn start(
     command.args(arguments).stdin(input.rewind()?);
     // ssh and sudo can pass the environment on to a worker, which must never see a token that may write.
     command.env_remove("P2PCTL_TOKEN").env_remove("P2PCTL_ID_TOKEN");
+    // The command's output must not mix with the JSON or YAML on stdout.
     if output.format().is_structured() {
         command.stdout(io::stderr());
     }
@@ -126,6 +127,8 @@ impl RunningCommand {
         let command_line = &self.command_line;
         let pipe = self.child.stdin.take();
         let expiry = OptionFuture::from(timeout.map(tokio::time::sleep));
+        // Only the command's own exit returns at once. A signal, the timeout or an error of the input terminates the command. The
+        // end of the input disables its branch, and the wait goes on.
         let failure = tokio::select! {
             biased;
             () = stop.received() => interrupted(),

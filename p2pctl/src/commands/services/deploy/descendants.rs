@@ -1,5 +1,8 @@
 //! The processes that a command has started. The command has no process group of its own, so that it can prompt at the
 //! terminal, and a kill of the job reaches it.
+//!
+//! So to stop a command, p2pctl must find and signal each of its descendants. The tree remembers them, because a process whose
+//! parent has ended can no longer be traced to the command.
 
 use rustix::process::{Pid, Signal, kill_process};
 use sysinfo::{ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};

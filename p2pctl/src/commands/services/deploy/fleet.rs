@@ -1,4 +1,7 @@
 //! The hosts and instances to deploy, and the hosts that are left out.
+//!
+//! `LeaseAction::Unspecified` changes nothing, so it serves here to read a host's instances. A *standby* is an instance that
+//! fails its health check on purpose, such as a database's replica. An *ephemeral* host is not expected back once it is down.
 
 use super::{DeployArgs, command, probation};
 use crate::{
@@ -124,7 +127,8 @@ enum HostPlan {
     LeaveOut(LeftOutReason),
 }
 
-/// The order of the steps, from first to last.
+/// The order of the steps, from first to last. Broken instances go first: the new release may repair them, and they can then take
+/// the calls while the healthy instances restart.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum StepRank {
     /// The step's restart costs no call, and may bring back an instance.

@@ -1,4 +1,6 @@
 //! The standard input of the command. With several steps, each run of the command gets the same bytes.
+//!
+//! Otherwise the first host would consume the input, as in `-- ssh {node} sh < deploy.sh`, and the other hosts would get none.
 
 use crate::error::Failure;
 use rustix::{
@@ -97,6 +99,7 @@ impl Replay {
     /// Writes the buffered bytes to `pipe`, and then new bytes as they arrive. May be cancelled at any point, because bytes are
     /// buffered before they are written.
     async fn feed(&mut self, mut pipe: ChildStdin) -> io::Result<()> {
+        // `await_first_read` writes a byte that it leaves in stdin, so that byte is read below, but must not be written again.
         let mut already_written = 0;
         if self.buffered.is_empty() {
             already_written = self.await_first_read(&mut pipe).await?;

@@ -1,4 +1,8 @@
 //! A step's lease: the wait for its turn, its renewal, and its end.
+//!
+//! A step restarts one host or instance. Its *lease* is the deploy's hold on those processes at their node. The drain lasts only
+//! as long as the lease, which lapses unless it is renewed, so a killed deploy leaves nothing drained. Leases also order
+//! concurrent deploys of a service: a deploy has its *turn* once no other lease is ahead of its own.
 
 use super::progress::{Phase, StepProgress};
 use crate::{

@@ -1,4 +1,8 @@
 //! One step: drain, run the command, wait until it is healthy, and watch it.
+//!
+//! All of it happens under the step's *lease*, the deploy's hold on the processes at their node. A lease that is not renewed in
+//! time lapses, which ends the drain and may give another deploy its turn. A *standby* is an instance that fails its health check
+//! on purpose, such as a database's replica.
 
 use super::{
     DeployArgs, command,
@@ -94,6 +98,7 @@ impl Restart<'_> {
                 format_duration(wait)
             ));
         }
+        // The ended calls get a moment to go. Any that remain are only reported, and do not stop the deploy.
         drained.wait_until_idle(2 * QUIET_PERIOD, self.session).await?;
         for (upstream, service) in drained.upstreams() {
             if upstream.in_flight > 0 {

@@ -139,6 +139,7 @@ impl<'a> Rollout<'a> {
         let turn = lease::await_turn(&lease_client, previous, &progress, session);
         let mut result = unless_stopped(&mut self.stop, turn).await;
         let is_unreachable = result.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable);
+        // An ephemeral host may have gone for good since the plan was made, which must not stop the deploy of the others.
         if is_unreachable && self.args.all && fleet.is_gone(planned.node()).await {
             self.leave_out(planned, LeftOutReason::Gone);
             return Ok(());
@@ -249,6 +250,7 @@ impl<'a> Rollout<'a> {
         command.finish(&mut self.input, self.args.command_timeout, &mut self.stop).await?;
         self.report.mark_restarted(id);
 
+        // The outer result is for a stop signal, and the inner result for a bad release.
         match unless_stopped(&mut self.stop, async { Ok(restart.enable_and_watch().await) }).await? {
             Ok(enabled) => {
                 self.lease_end_action = LeaseAction::Release;

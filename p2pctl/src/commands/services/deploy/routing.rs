@@ -1,5 +1,8 @@
 //! Whether calls have somewhere to go without a host. The connected node decides that, because it depends on splits, `providers`
 //! and patterns, and a deployer may not read the policy.
+//!
+//! A *step* is the host or instance that one run of the command restarts. `check_all` and `check_now` refuse a step whose drain
+//! would make calls fail. `check_restarted` looks back, at whether the finished steps still serve.
 
 use super::{
     fleet::{DeployStep, Fleet},

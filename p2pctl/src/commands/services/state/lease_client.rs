@@ -1,4 +1,8 @@
 //! The requests for one lease: at the connected node, or at another through a coordinator.
+//!
+//! A *lease* is a deploy's hold on some processes of a node. It drains them, and makes other deploys of the same services wait.
+//! The node drops a lease that is not renewed, so a killed deploy leaves nothing drained. The client chooses the lease's id, so a
+//! repeated request refers to the same lease.
 
 use super::POLL_INTERVAL;
 use crate::{commands::services::Target, session::is_transient};

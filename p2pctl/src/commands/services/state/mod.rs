@@ -141,6 +141,7 @@ pub(crate) async fn enable(args: &EnableArgs, session: &Session<'_>, output: &Ou
     }
     print_states(&enabled.services[0], &args.target, &args.node_args, &output.changed(changed))?;
     match result {
+        // The service is enabled in any case, so an instance that is not ready is a failure only with an explicit `--wait`.
         Err(failure) if args.wait.is_none() => output.note(&format!("warning: {}", failure.message)),
         result => result?,
     }
@@ -194,6 +195,7 @@ pub(crate) async fn drain(args: &DrainArgs, session: &Session<'_>, output: &Outp
     let changed = controlled.changed;
     let mut drained = WatchedServices::of_service(&controlled, service);
     let mut is_idle = with_progress(DRAIN_PROGRESS, drained.wait_until_idle(args.wait, session)).await?;
+    // With a wait of zero, `is_idle` is true without any check.
     if args.end_streams && (!is_idle || args.wait.is_zero()) {
         let ended = session.response(controlled.end_streams()).await?;
         output.note(&format!("Ended {ended} stream{}.", if ended == 1 { "" } else { "s" }));

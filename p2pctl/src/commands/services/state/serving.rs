@@ -1,4 +1,7 @@
 //! What `enable` and `deploy` wait for: the health check passes, and the other nodes know that the instance serves.
+//!
+//! A *standby*, such as a database's replica, fails its health check on purpose. It counts as ready if its port accepts
+//! connections and another instance serves.
 
 use super::{POLL_INTERVAL, WatchedServices, is_served};
 use crate::{

@@ -1,4 +1,7 @@
 //! Follows the services of one node while they drain or start.
+//!
+//! `services enable` and `drain` follow one service. A deploy follows several, and reads their state through its lease, which is
+//! its hold on their processes.
 
 use super::{ControlledService, LeaseClient, POLL_INTERVAL, QUIET_PERIOD};
 use crate::{commands::services::Target, error::Failure, session::Session};
