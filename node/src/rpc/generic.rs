@@ -84,12 +84,17 @@ impl GenericCalls {
     ) -> Result<Arc<Method>, Fault> {
         namespace::check_membership(&self.registry, namespace::of(outer.headers).as_ref(), path.service())?;
         rights::check_generic(outer.caller, outer.method, path.as_str())?;
+        let method = match self.registry.find(path.as_wire()) {
+            Some(method) => method,
+            None => Box::pin(self.await_unlisted(outer, path)).await?,
+        };
         self.limits.charge_target(path.as_str(), outer.method, outer.caller)?;
-        if let Some(method) = self.registry.find(path.as_wire()) {
-            return Ok(method);
-        }
-        // No provider lists the method, as after the reboot of its only host. An authorized call of a known service may wait for
-        // it.
+        Ok(method)
+    }
+
+    /// Refuses a call of a method that no provider lists, as after the reboot of its only host. An authorized call of a known
+    /// service may wait for the method instead.
+    async fn await_unlisted(&self, outer: OuterRequest<'_>, path: &MethodPath) -> Result<Arc<Method>, Fault> {
         let fault = unlisted::refusal(&self.registry, &self.auth, outer.caller, path.as_wire());
         if !unlisted::may_wait(&fault) || !self.registry.knows_service(path) {
             return Err(fault);
@@ -97,9 +102,10 @@ impl GenericCalls {
         let deadline = unlisted::deadline_of_caller(outer.headers, outer.caller);
         // The call does not exist yet, so an empty request holds its permit in the queue.
         let mut placeholder = Request::default();
-        let listing =
-            unlisted::await_listing(&self.router, &self.auth, path, outer.caller, &mut placeholder, deadline);
-        Box::pin(listing).await?.ok_or(fault)
+        let listed =
+            unlisted::await_listing(&self.router, &self.auth, path, outer.caller, &mut placeholder, deadline)
+                .await?;
+        listed.ok_or(fault)
     }
 
     /// Calls `method`, and records the call in the audit log and the method's metrics.
