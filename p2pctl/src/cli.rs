@@ -145,7 +145,8 @@ impl GlobalOptions {
         self.sources.endpoint > Some(ValueSource::DefaultValue)
     }
 
-    /// The first endpoint, if a flag sets it. An endpoint from the environment may belong to another cluster than the new one.
+    /// The first endpoint, if a flag sets it. `certs generate` uses it for a new cluster, to which an endpoint from the
+    /// environment may not belong.
     pub(crate) fn endpoint_flag(&self) -> Option<&Endpoint> {
         if self.sources.endpoint == Some(ValueSource::CommandLine) { Some(self.endpoint()) } else { None }
     }

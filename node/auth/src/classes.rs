@@ -10,6 +10,8 @@
 //! | [`Access::Node`]: gossip | | yes | | |
 //! | [`Access::Admin`]: actions that change who may do what | | | yes | |
 //!
+//! A caller is *asserted* if a node forwards its call and names it, in place of the caller's own credentials.
+//!
 //! HTTP endpoints have the access class of the equivalent method: `/cluster/nodes` that of `ClusterService/ListNodes`.
 
 use p2p_types::{Principal, scope::MethodGlob};

@@ -55,6 +55,7 @@ fn is_certified_by_root(coordinator: &MemberView) -> bool {
 }
 
 /// Whether the coordinator with this certificate has a CA of its own instead of the root. That CA may not certify admins.
+/// `vouchers` lists the coordinators whose own CAs a certificate depends on, so it is empty if the root alone has issued it.
 pub fn has_joined(coordinator: &PeerCertificate) -> bool {
     !coordinator.vouchers.is_empty()
 }

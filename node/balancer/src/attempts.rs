@@ -3,6 +3,9 @@
 //! A *retry* follows an attempt that has ended, and a *hedge* runs beside attempts that have stalled. A *repetition* is a retry
 //! or hedge after an attempt that may have been processed. The provider's node may hedge among its own instances, too, so the
 //! entry node *lends* it some of the call's repetitions. Both nodes together thus stay within [`PROCESSED_MAX`].
+//!
+//! `Tiers` groups a method's endpoints by distance. An endpoint that keeps failing is *ejected*: its circuit is open. Later it is
+//! *half-open*, and a *trial*, a call that tests it, decides whether it returns.
 
 use super::{Candidate, CircuitStatus, Tiers};
 use rand::Rng;

@@ -3,6 +3,9 @@
 //! An open circuit *ejects* the endpoint: calls avoid it until it passes a *trial*, a single test call. Failed connections and
 //! resets are the endpoint's fault, so they go by the fixed thresholds of `circuit`. A server error may be due to the request or
 //! to an outage that all endpoints share, so such errors eject only once their run is improbable.
+//!
+//! A *run* is an endpoint's failures in a row, and is judged by the method's usual error rate over all endpoints. That rate
+//! counts only calls at endpoints without a run, so that a failing endpoint does not make its own errors look usual.
 
 use super::{Circuit, CircuitState, EndpointGuard, Verdict, method::MethodStats};
 use p2p_types::{MonotonicTime, outcome::CallOutcome};

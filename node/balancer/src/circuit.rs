@@ -1,5 +1,8 @@
 //! Circuit breaker: whether a provider is tried at all.
 //!
+//! To *eject* a provider is to open its circuit. A *trial* is a call that begins before the circuit has closed again, and so
+//! tests whether the provider has recovered.
+//!
 //! ```text
 //!           5 failures in a row, or half of at least 20 calls within 10 s
 //!   closed ──────────────────────────────────────────────────────────────► open, 5 s
@@ -60,7 +63,7 @@ pub(crate) struct Circuit {
     /// Consecutive ejections.
     ejections: u32,
     closed_at: MonotonicTime,
-    /// Every ejection rests on this count. It includes the server errors that [`Self::count_error`] adds.
+    /// The failures since the last good response, including the server errors that `count_error` adds.
     failures_in_a_row: u32,
     window: Window,
 }
@@ -172,7 +175,8 @@ impl Circuit {
         self.failures_in_a_row
     }
 
-    /// Counts a failure, and leaves it to the caller whether that ejects.
+    /// Counts a failure without ejecting. A server error may be due to the request, so `breaker.rs` counts it here, and decides
+    /// itself whether the run of errors ejects.
     pub(super) fn count_error(&mut self) {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
@@ -183,6 +187,7 @@ impl Circuit {
         if self.open.is_none() && now.since(self.closed_at) >= EJECTION_MEMORY {
             self.ejections = 0;
         }
+        // `min(4)` only keeps the shift from overflowing: `EJECTION_MAX` is reached earlier.
         let duration = EJECTION_MIN.saturating_mul(1 << self.ejections.min(4)).min(EJECTION_MAX);
         self.ejections = self.ejections.saturating_add(1);
         let until = now + duration;

@@ -1,5 +1,7 @@
 //! All that a node knows of one endpoint.
 //!
+//! The picker compares endpoints by *cost*: the expected time of a call there, in multiples of the method's usual time.
+//!
 //! # The life of a call
 //!
 //! [`EndpointState::begin`] returns an [`EndpointGuard`] that tracks three things, each of which ends once:
@@ -41,7 +43,7 @@ use std::{
     time::Duration,
 };
 
-/// The extra cost of an endpoint while it fails or refuses calls, or has an overdue call.
+/// The extra cost of an endpoint while it fails or refuses calls. The picker also adds it while a call there is overdue.
 pub(super) const PENALTY: Cost = 3.0;
 /// How long the [`PENALTY`] lasts after the endpoint has refused a call.
 const BACKOFF: Duration = Duration::from_secs(1);

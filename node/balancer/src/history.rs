@@ -24,7 +24,8 @@ pub(super) struct History {
     client_error_rate: f64,
     /// Unlike the count that ejects, this includes errors that all endpoints share.
     consecutive_errors: u8,
-    /// The most calls that were ahead of a successful call.
+    /// The highest load at which a call has succeeded. A call's load is the number of calls that were ahead of it at its
+    /// instance.
     proven_load: Option<u32>,
     /// The calls that wait for a response.
     waiting: u32,
@@ -93,6 +94,7 @@ impl History {
         }
     }
 
+    /// Clears the errors when an unreachable endpoint is reached again, so that they no longer count against it.
     pub(super) fn forget_errors(&mut self) {
         self.error_rate = 0.0;
         self.consecutive_errors = 0;
@@ -106,7 +108,8 @@ impl History {
         self.client_error_rate > TOLERANCE
     }
 
-    /// Whether the last calls have failed. One failure is enough if the error rate is clearly above the method's `usual` rate.
+    /// Whether the last three calls have failed, for which the balancer adds a penalty to the endpoint's cost. One failure is
+    /// enough if the error rate is clearly above the method's `usual` rate, that is, more than twice as high.
     pub(super) fn is_failing(&self, usual: f64) -> bool {
         let fails_unusually_often = self.error_rate > TOLERANCE + 2.0 * usual;
         let errors_needed = if fails_unusually_often { 1 } else { 3 };
@@ -118,7 +121,8 @@ impl History {
         if self.waiting == 0 { Duration::ZERO } else { now.since(self.oldest_since) }
     }
 
-    /// Whether this endpoint may take the turn of `pick`: its calls end no worse, and no call has been waiting for `overdue`.
+    /// Whether this endpoint may take a call that round robin has assigned to the endpoint with the history `pick`: its calls end
+    /// no worse, and no call has been waiting for `overdue`. An unforeseen fault thus harms only this endpoint's own share.
     pub(super) fn may_replace(&self, pick: &Self, now: MonotonicTime, overdue: Duration) -> bool {
         // A rate may exceed the other by the tolerance, and by one standard error over the window.
         let is_no_worse = |own: f64, theirs: f64| {

@@ -80,7 +80,17 @@ impl Health {
         self.misses > 0
     }
 
-    /// Records a check that ended `elapsed` after the previous check.
+    /// Records a check that ended `elapsed` after the previous check. The first row that applies gives the new state:
+    ///
+    /// | check | condition | new state |
+    /// |---|---|---|
+    /// | passed | | `Up` |
+    /// | any other | it is `Fenced` | `Fenced` |
+    /// | failed | the check `fences` | `Fenced` |
+    /// | no result | the check `fences`, and `MISSES_TO_FENCE` misses have lasted as long as regular checks would | `Fenced` |
+    /// | no result | it is `Up`, with fewer misses than `MISSES_TO_AVOID` | `Up` |
+    /// | no result | it is `Up` or `Silent`, and the check does not fence, so it may remain a last resort | `Silent` |
+    /// | any other | | `Down` |
     pub fn record(&mut self, check: Check, elapsed: Duration, rules: CheckRules) {
         self.allowance = match check {
             Check::Passed => FAILURES_TO_REFUSE,

@@ -3,7 +3,8 @@
 //! This crate is internal to P2P Core, and may change in any release.
 //!
 //! An endpoint's *cost* is the expected time of a call there, in multiples of the method's usual time. Its [`CircuitStatus`] says
-//! whether it accepts a call now. Its *tier* is its distance: at this node, in this node's zone, or elsewhere.
+//! whether it accepts a call now. Its *tier* is its distance: at this node, in this node's zone, or elsewhere. Its *weight* is
+//! its number of instances, relative to the endpoint that has the most. A *trial* is the call that tests a half-open circuit.
 //!
 //! | file | contents |
 //! |---|---|

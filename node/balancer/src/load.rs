@@ -4,6 +4,10 @@
 //! calls correct the concurrency, as TCP Vegas does its window: it rises until they take a little longer than predicted.
 //! Latencies are averaged as logarithms, on which a rare slow call has little effect. One call alone never makes an endpoint
 //! slow.
+//!
+//! An endpoint's *slowness* is how much longer than usual a call takes there without a queue, and its *concurrency* is how many
+//! calls each instance serves at once. A call's *excess* is the logarithm of its latency over the usual latency, so 0 is usual,
+//! and 0.25 is about 28 % longer. `WINDOW` is the number of calls that longer averages follow.
 
 use super::{LOCALITY, history::WINDOW};
 use p2p_types::MonotonicTime;
@@ -109,6 +113,8 @@ impl LoadModel {
     /// The endpoint's slowness at `now`. A noisy method needs more calls to show any slowness.
     fn slowness(&self, now: MonotonicTime) -> Slowness {
         let decay = self.decay(now);
+        // The added term acts as samples without any excess, which pull the estimate towards the usual. Its minimum keeps the
+        // divisor above zero.
         let samples = self.samples * decay + (self.variance / TOLERANCE).max(0.1);
         let estimate = self.excess * decay / samples;
         let noise = TOLERANCE + (self.variance / samples).sqrt();
@@ -120,6 +126,8 @@ impl LoadModel {
     pub(super) fn cost(&self, now: MonotonicTime, ahead: f64) -> f64 {
         let slowness = self.slowness(now).beyond_noise;
         let queueing = ((ahead + 1.0) / self.concurrency).max(1.0);
+        // Prefers the less busy of two endpoints without a queue. `ahead / (ahead + 1)` is below 1, and the factor 0.8 leaves a
+        // margin to `LOCALITY`, so this alone never sends a call to a farther endpoint.
         let crowding = 1.0 + 0.8 * LOCALITY * ahead / (ahead + 1.0);
         slowness.exp() * queueing * crowding
     }
@@ -139,6 +147,7 @@ impl LoadModel {
         if let Some(residual) = self.update(now, ahead, usual.excess(took), usual.variance) {
             usual.samples = WINDOW.min(usual.samples + 1.0);
             usual.mean += usual.excess(took) / usual.samples.min(MEAN_WINDOW);
+            // The cap limits what one outlier adds to the variance.
             usual.variance += (residual.powi(2).min(4.0) - usual.variance) / (usual.samples + 1.0);
         }
         usual.peak = took.max(usual.peak.mul_f64(1.0 - 1.0 / MEAN_WINDOW));
@@ -152,12 +161,14 @@ impl LoadModel {
         self.variance = variance;
         let load = (ahead + 1.0) / self.concurrency;
         let queueing = load.max(1.0);
-        // A call has not queued if few were ahead of it. Nor does a queue explain that it took longer than all of them in turn.
+        // 1. Classify the call. It has not queued if it started at half the concurrency or less. Nor does a queue explain that it
+        //    took longer than all calls ahead of it in turn. The predicted queueing is then taken out of its excess.
         let may_have_queued =
             ahead > 0.0 && load > 0.5 && excess <= (ahead + 1.0).ln() + TOLERANCE + variance.sqrt();
         let excess = excess - queueing.ln();
         let Slowness { estimate, beyond_noise } = self.slowness(now);
-        // A call that may have queued corrects the concurrency: up if it was faster than predicted, and down if it was slower.
+        // 2. A call that may have queued corrects the concurrency: up if it was faster than predicted, and down if it was slower.
+        //    The clamp limits what one outlier changes.
         if may_have_queued {
             let error = (QUEUEING_TARGET + beyond_noise - excess).clamp(-2.0, 2.0);
             // Calls near the concurrency say the most about it, and noise matters less the longer the queue is.
@@ -167,12 +178,14 @@ impl LoadModel {
                 self.increase = (self.increase / 2.0).max(INITIAL_INCREASE / 100.0);
             }
         }
-        // Without a sign of queueing, try more: calls above the concurrency are too rare to raise it.
+        // 3. Without a sign of queueing, raise the concurrency by a step: calls above it are too rare to raise it in step 2. A
+        //    call that has not queued does so only up to the initial value.
         if excess - estimate < QUEUEING_TARGET && (may_have_queued || self.concurrency < INITIAL_CONCURRENCY)
         {
             self.concurrency += self.increase;
         }
-        // What the lowest concurrency cannot explain is slowness, too: from other nodes' calls, for example.
+        // 4. A call that has not queued measures the slowness. What the lowest concurrency cannot explain is slowness, too: from
+        //    other nodes' calls, for example.
         if !may_have_queued || self.concurrency == 1.0 {
             self.measure(now, excess);
         }

@@ -1,4 +1,7 @@
 //! What is usual for one method over all its endpoints, as the baseline with which each endpoint is compared.
+//!
+//! Endpoints take calls in *turns*, in the order of a `Rotation`. A cheaper endpoint may take over the turn of another, unless
+//! one of its own calls is *overdue*: far later than is usual for the method.
 
 use super::{Rotation, history::WINDOW, load::Baseline, lock};
 use p2p_types::{MonotonicTime, Protocol};
@@ -12,7 +15,7 @@ use std::{
 
 /// How long a call of a method that has never succeeded may take before it is overdue.
 const OVERDUE_UNMEASURED: Duration = Duration::from_secs(3);
-/// A busy host delays any call by this much.
+/// Added to the time after which a call is overdue, since a busy host may delay any call by this much.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
 /// An HTTP request of this age may always be a long poll. Long polls raise the usual latency of their verb, so that alone would
 /// not reveal them.
@@ -81,7 +84,8 @@ impl MethodStats {
         (self.errors + 1.0) / (self.calls + 1.0)
     }
 
-    /// Whether its calls load their endpoints, although it has no schema.
+    /// Whether the calls of a `CallKind::Unknown` method load their endpoints as unary calls do: they are HTTP requests, or one
+    /// of them has ended like a unary call, and so was timed.
     pub(super) fn is_like_unary(&self) -> bool {
         self.latency.is_http || self.latency.is_known()
     }
@@ -94,8 +98,8 @@ impl MethodStats {
         Some(self.overdue(CallKind::Unary).min(POLL_AGE_MAX))
     }
 
-    /// After how long a call is so late that its endpoint takes over no more turns from other endpoints: four times a latency
-    /// that is already rare, plus [`OVERDUE_MIN`].
+    /// After how long a call is overdue: four times a rare latency (four standard deviations above the mean), plus
+    /// [`OVERDUE_MIN`]. Before any call was timed, only a unary call gets time, since the others may stay open for ever.
     pub(super) fn overdue(&self, kind: CallKind) -> Duration {
         let unmeasured = if kind == CallKind::Unary { OVERDUE_UNMEASURED } else { Duration::ZERO };
         self.latency.above_mean(4.0).map_or(unmeasured, |rare| 4 * rare + OVERDUE_MIN)
@@ -142,11 +146,12 @@ impl MethodState {
         lock(&self.stats).latency.mean().is_some_and(|mean| waited < mean)
     }
 
-    /// Whether a call has waited far longer than recent calls. Until then, a process that does not respond to probes may just be
-    /// busy with calls like it.
+    /// Whether a call at a silent process has waited three times as long as recent calls, and so may be hedged: also sent to
+    /// another endpoint. Until then, the process may just be busy with calls like it.
     pub fn is_worth_hedging(&self, waited: Duration) -> bool {
         let latency = lock(&self.stats).latency;
         let Some(mean) = latency.mean() else { return waited > OVERDUE_UNMEASURED };
+        // The cap keeps a single very slow call from postponing the hedging of all others.
         let longest_recent = latency.peak.min(4 * mean);
         waited > longest_recent * 3
     }

@@ -6,6 +6,9 @@
 //! | *candidate* | any other endpoint, which may take the call from the pick |
 //! | *probe* | a call that stays with the pick although a candidate would take it, so that the pick's recovery is noticed |
 //! | *trial* | the one call that tests an ejected endpoint, whose circuit is half-open |
+//! | *cost* | the expected time of a call at an endpoint, in multiples of the method's usual time |
+//! | *tier* | how near an endpoint is: at this node, in its zone, or elsewhere |
+//! | *overdue* | a call that is far later than is usual for its method |
 //!
 //! [`Picker::pick`] applies six rules, and the first that matches decides. docs/design/routing.md gives their reasons.
 

@@ -50,7 +50,8 @@ impl Dialler {
         let mut awaits_tls = false;
         let open = async {
             let connection = self.open(options.role, &mut awaits_tls).await?;
-            // Without a TLS handshake, only the node's kernel has responded so far.
+            // With `monitors_nodes`, a silent node is left for another at once. Without a TLS handshake, only the node's kernel
+            // has responded so far, so a probe must show that the node itself responds.
             if options.monitors_nodes && self.endpoint.is_plain() && !connection.probe().await {
                 return Err(self.unreachable("the other side closed the connection"));
             }

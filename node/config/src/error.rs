@@ -85,6 +85,7 @@ fn invalid_value(found: &str, reason: Option<&str>, expected: &str) -> String {
     if !found.starts_with("item ") {
         return format!("found {found} ({reason}), expected {expected}");
     }
+    // A mapping is not quoted, and the words "a mapping" would add nothing, so the reason takes their place.
     match found.strip_suffix("a mapping") {
         Some(item) => format!("{item}{reason}"),
         None => format!("found {found} ({reason})"),

@@ -50,7 +50,8 @@ pub(super) struct SourceValue {
 }
 
 impl SourceValue {
-    /// The origin of the part at `path`.
+    /// The origin of a part of the value. `path` has the part's position in each nested list or mapping. A part whose line is
+    /// unknown, or is that of an anchor further up, gets the line of the key.
     pub(super) fn origin_at(&self, path: &[usize]) -> Origin {
         let mut origin = self.origin.clone();
         if let Origin::File { line, .. } = &mut origin {

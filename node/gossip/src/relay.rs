@@ -13,7 +13,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The feature in a node's record by which it offers to relay for others.
 pub const RELAY: &str = "relay";
-/// The feature by which a leaving relay announces that it will release its tunnels after its last request.
+/// The feature by which a leaving relay announces that it will *release* its tunnels: tell their ends once its last request has
+/// ended. Until then, a pair without another relay may go on using its tunnel.
 pub const RELEASES: &str = "tunnel-release";
 /// How long before such a relay's announced exit its tunnels end at the latest.
 pub const RELEASE_MARGIN: Duration = Duration::from_millis(2500);
@@ -160,7 +161,9 @@ struct Rank {
     tie_breaker: u32,
 }
 
-/// The rank of a relay that an outbound-only node lists, compared like [`Rank`].
+/// The rank of a relay that an outbound-only node lists, compared like [`Rank`]. The dialling node comes first if it is itself
+/// listed, since the target is then connected to it. Unusable relays only come last, because no unlisted relay could replace
+/// them.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ListedRank {
     is_other_node: bool,

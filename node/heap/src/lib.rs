@@ -28,8 +28,9 @@ pub fn also_trim_with(trim_second_allocator: fn()) {
 
 /// Makes glibc return blocks of 1 MiB or more to the kernel when they are freed. Does nothing without glibc.
 ///
-/// By default, glibc raises both thresholds to the largest block that it has seen. Such blocks then stay at the end of each
-/// thread's arena, which [`trim`] does not release.
+/// glibc has two thresholds: the size from which a block gets a mapping of its own, and the free space at which the end of an
+/// arena is released. By default, it raises both with the largest block that it has seen. Freed blocks of that size then stay at
+/// the end of each thread's arena, which `trim` does not release.
 pub fn pin_thresholds() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {

@@ -10,6 +10,8 @@
 //! ```
 //!
 //! If interrupted after the first step, the node trusts the new roots and accepts the bundle again.
+//!
+//! A *standalone* certificate is listed in `ssl_ca_cert_file` although it is no CA's, and is trusted only for itself.
 
 use super::{
     bundle::{Bundle, BundleError, leads_to},

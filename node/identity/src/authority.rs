@@ -255,7 +255,7 @@ impl OwnCa {
         renewal_time(self.ca.chain(), self.ca.not_after())
     }
 
-    /// Whether the CA is below another root than the issuing root of `bundle`.
+    /// Whether the CA is below another root than the issuing root of `bundle`, which is its first.
     pub fn is_below_other_root(&self, bundle: &Bundle, now: UnixTime) -> bool {
         !leads_to(&self.proof, bundle.cluster_id(), &bundle.roots()[0], now)
     }

@@ -65,7 +65,7 @@ pub(super) fn to_der(grant: &Grant) -> Result<Vec<u8>, InvalidGrant> {
     strings.to_der_vec().map_err(|_| InvalidGrant::Encoding)
 }
 
-/// Decodes the extension's value.
+/// Decodes the extension's value. Globs are unescaped, since releases up to 0.10.0 wrote those with a hyphen in an escaped form.
 pub(super) fn from_der(der: &[u8]) -> Result<Grant, InvalidGrant> {
     let (rest, strings) = <Vec<Utf8String<'_>> as FromDer<'_, x509_parser::asn1_rs::Error>>::from_der(der)
         .map_err(|_| InvalidGrant::Encoding)?;

@@ -384,6 +384,7 @@ fn expiry_warnings(
     now: UnixTime,
 ) -> Vec<Warning> {
     let expires_soon = |at: UnixTime| schedule::time_left(at, now) < WARN_BEFORE;
+    // A certificate is renewed with about a third of its lifetime left, so with only a quarter left the renewal is overdue.
     let is_renewal_late =
         schedule::time_left(certificate.not_after, now) < schedule::lifetime(certificate) / 4;
     let mut warnings = Vec::new();

@@ -56,7 +56,8 @@ pub enum NotCertificates {
     TooMany,
 }
 
-/// Reads a file of at most [`MAX_FILE_LEN`] bytes.
+/// Reads a file of at most [`MAX_FILE_LEN`] bytes. Text that Windows has saved as UTF-16, or with a byte order mark, is returned
+/// as plain UTF-8.
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let failed = |source| FileError::Read { path: path.to_owned(), source };
     let mut bytes = Vec::new();

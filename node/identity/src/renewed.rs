@@ -70,8 +70,8 @@ impl RenewalKey {
     }
 
     /// Checks a coordinator's response to the holder of `current` and replaces certificate and key. The roots in the response are
-    /// ignored: a renewal does not change which CAs the node trusts. With a `bundle`, the certificate must lead to that bundle's
-    /// issuing root. Otherwise it must improve on the current certificate.
+    /// ignored: a renewal does not change which CAs the node trusts. With a trust `bundle`, the certificate must lead to that
+    /// bundle's issuing root, which is its first. Otherwise it must improve on the current certificate.
     ///
     /// # Errors
     ///
@@ -106,6 +106,8 @@ impl RenewalKey {
             return Err(EnrolledError::NoImprovement(certificate.not_after));
         }
         let chain_pem: String = response.chain.iter().map(|der| pem::to_text(der)).collect();
+        // A worker keeps a current certificate that is not valid yet, with its key: if the clocks are behind, it will need that
+        // certificate to recover once they are corrected. Kept certificates whose validity has started are discarded below.
         retained::retain(files, current, now)?;
         write_all(vec![NewFile::certificate(files.cert.clone(), chain_pem, IfExists::Replace)])?;
         rename(&self.path, &files.key)?;

@@ -20,8 +20,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60 * 60);
 /// suspended.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// When a certificate was issued, undoing the backdating. A certificate whose whole validity is no longer than `BACKDATE` is
-/// taken as not backdated.
+/// When a certificate was issued. Its validity begins `BACKDATE` earlier, so that peers with slow clocks accept it at once. A
+/// certificate whose whole validity is no longer than `BACKDATE` is taken as not backdated.
 fn issued_at(certificate: &PeerCertificate) -> u64 {
     let issued = certificate.not_before.as_secs().saturating_add(BACKDATE.as_secs());
     if issued < certificate.not_after.as_secs() { issued } else { certificate.not_before.as_secs() }

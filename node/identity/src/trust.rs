@@ -240,6 +240,7 @@ impl Trust {
     ) -> Option<&CertificateDer<'static>> {
         self.roots.iter().find(|root| {
             let only_this_root = Self::new(self.cluster.clone(), vec![(*root).clone()]);
+            // Only a CA has a pin, so this skips standalone certificates.
             pin_of(root).is_some()
                 && only_this_root.is_ok_and(|trust| trust.verify(chain, Usage::Server, now).is_ok())
         })

@@ -73,7 +73,9 @@ impl Connector for PeerConnector {
         // Reports the peer as unreachable if the dial is slow, calls have used this slot, and the lane has no connection for
         // calls.
         let report_if_slow = async {
-            // A dial through new legs takes many round trips. An open connection shows better whether the peer responds.
+            // A dial for TCP streams or transfers may need new connections to a relay, and so take many round trips. An open
+            // connection for calls or gossip shows better whether the peer responds. So those connections are probed, and the
+            // timeout starts only once none of them is usable.
             if class.carries_tcp() && dialler.slots.is_connected(peer_address) {
                 tokio::time::sleep(TICK).await;
                 dialler.recovery.check_all(|other| other == peer_address);
@@ -112,10 +114,12 @@ impl Connector for PeerConnector {
         if let Some(dialler) = slot.connector().dialler.upgrade()
             && connection.as_ref().is(&oldest)
         {
+            // The new connection is the one that stays. If it goes through a relay, later dials prefer the relays.
             dialler.relays.paths.record_detour(connection);
         }
     }
 
+    /// Drops the slot, unless somebody has connected since or waits for another dial.
     fn failed(slot: &Arc<PeerSlot>) {
         if let Some(dialler) = slot.connector().dialler.upgrade() {
             dialler.slots.forget(slot);

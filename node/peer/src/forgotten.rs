@@ -1,5 +1,8 @@
 //! Connections that a NAT or firewall has forgotten. Mere silence does not end a connection with TCP streams, since the cause may
 //! be a short outage. But once a new connection to the same peer works, a connection that is still silent is dead.
+//!
+//! A *TCP stream* is a call that carries a forwarded TCP connection, and a *link* is all connections with one peer. A connection
+//! is *direct*, or a *tunnel* through a relay; the tunnel's *legs* are the connections to and from that relay.
 
 use crate::{
     Class, DIAL_TIMEOUT, Dialler, Paths, PeerAddress, PeerConnection, SlotTable, departures::Departures,
@@ -37,7 +40,7 @@ pub(crate) struct LinkTests {
 
 /// Whether `connection` needs a test: it is direct, and has TCP streams.
 fn is_direct_with_streams(connection: &PeerConnection) -> bool {
-    // A tunnel ends with its legs, which are direct.
+    // A tunnel needs no test of its own: it ends with its legs, which are direct.
     connection.has_tcp_streams() && connection.via().is_none()
 }
 
@@ -79,7 +82,8 @@ impl LinkTests {
             // TCP doubles its delay between retransmissions, so the next one may take as long as the outage did.
             Ok(Some(direct)) => (direct, started_at.elapsed() + RECOVERY_GRACE),
             Ok(None) => return,
-            // The direct path stays dead. If a relay reaches the peer, `departures` does not end its connections.
+            // The direct path stays dead. `departures` ends the connections of a member that is down, but a peer that a relay
+            // reaches stays alive. So its connections are pinged from here, and the request to the peer goes through the relay.
             Err(_elapsed) => {
                 let Ok(relayed) = self.slots.get(peer_address).await else { return };
                 (relayed, PING_TIMEOUT_MIN)

@@ -45,8 +45,11 @@ impl Handshaker {
         }
     }
 
-    /// Opens a connection over `stream` with this node's current identity. The connection is kept authenticated, and ends with
-    /// its member.
+    /// Opens a connection over `stream` with this node's current identity. Three things may end it:
+    ///
+    /// - the revocation of the peer's certificate;
+    /// - `departures`, when the peer has restarted or stays down;
+    /// - the expiry of either certificate, unless the reauthenticator has exchanged the renewed ones over the connection.
     pub(crate) async fn handshake(
         &self,
         address: SocketAddr,

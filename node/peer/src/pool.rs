@@ -172,7 +172,8 @@ impl PeerPool {
         Ok(self.adopt(self.dialler.dial_any(address).await?))
     }
 
-    /// [`Self::get`] for gossip. The dial runs beside the pool, so that no call waits behind it, and it spares the relays.
+    /// [`Self::get`] for gossip. The dial runs beside the pool, so that no call waits behind it, and `options` say whether it
+    /// tries relays.
     pub async fn get_in_background(
         &self,
         node: &NodeId,
@@ -327,11 +328,12 @@ impl PeerPool {
         now: tokio::time::Instant,
     ) -> Option<PeerStream> {
         let stream = self.stream_at(node, address, now)?;
-        // A stream over our own connection needs the following once, to start its monitor. A stream that the peer has opened
-        // needs it for every call.
+        // A stream over our own connection enters this block once, to start its monitor. An *accepted* stream, which the peer has
+        // opened, enters it for every call.
         if stream.0.opened_by_peer || !stream.liveness().is_monitored() {
             let peer_address = (node.clone(), address);
-            // Our own connection is the fallback of an accepted stream, so both must be found dead at the same time.
+            // Calls fall back to our own connection if an accepted stream is dead. So that connection is checked now, too, and is
+            // found dead at the same time as the stream.
             match self.slots.existing(&peer_address) {
                 Some(own) => self.recovery.check(&own),
                 // A connection of our own is better in two cases: the stream's reader runs in another lane, or this node reaches
@@ -512,7 +514,8 @@ impl PeerPool {
         self.relays.forwarder.accept_tunnel(acceptor, id, from_target)
     }
 
-    /// Becomes a relay of the member `node`, until this node drains or `node` starts to listen again.
+    /// Becomes a relay of the member `node`, until this node drains or `node` starts to listen again. Returns the tunnels that
+    /// others open to `node`, which accepts each with `accept_tunnel`.
     pub fn listener(&self, node: &NodeId, shutdown: ShutdownWatch) -> BoxStream<'static, IncomingTunnel> {
         self.relays.forwarder.listener(node, shutdown)
     }

@@ -5,6 +5,9 @@
 //! 3. `CATCH_UP_DELAY` later, a connection that is still silent is marked as *replaced*, so that its calls can be repeated.
 //! 4. Calls that cannot be repeated stay on the silent connection. It gets a last chance to recover, and is then closed, unless
 //!    it carries TCP streams.
+//!
+//! A *TCP stream* is a call that carries a forwarded TCP connection. A *slot* dials and holds one connection to a peer, for one
+//! class of traffic and one lane. A peer is *gone* once the cluster knows no running node at its address.
 
 use crate::{
     Cluster, PeerAddress, PeerConnection, PeerSlot, PeerStream, SlotTable,
@@ -69,7 +72,9 @@ impl Recovery {
         }
         // Whatever has cut off one connection has probably cut off the connections of the other lanes (runtimes) to this address.
         self.check_all(|other| other == peer_address);
+        // Connections with TCP streams are tested against a new connection instead, since mere silence must not end them.
         self.link_tests.start(|other| other == peer_address);
+        // The owners of long-lived streams to the peer open them again, over a new connection.
         self.slots.request_relink(node);
         let recovery = self.clone();
         let peer_address = peer_address.clone();

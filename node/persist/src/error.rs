@@ -92,7 +92,8 @@ pub enum PersistError {
     },
 }
 
-/// What to do about `error` in the state directory. A refused link names its own remedy.
+/// What to do about `error` in the state directory. An error of the kind `Other` is this crate's own refusal to follow a link.
+/// Its message has a remedy already, so none is added.
 fn remedy(error: &io::Error) -> &'static str {
     if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
         "; free some space"

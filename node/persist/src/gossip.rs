@@ -32,7 +32,8 @@ struct GossipState {
     /// `expected` without updating it. The list is then stale.
     #[serde(default)]
     expected_in: Option<Epoch>,
-    /// The expected members that have stopped.
+    /// The expected members that have stopped. The stored format keeps them apart, because release 0.6.0 would show them as down
+    /// if they were in `expected`.
     #[serde(default)]
     stopped: ExpectedMembers,
     /// The epoch in which `stopped` was written, like `expected_in`.

@@ -124,6 +124,8 @@ impl NodeBuilder {
         // program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
 
+        // 1. Read the state, open the ports, and load or obtain the certificate. The ports come first, because a coordinator
+        //    dials back at a join. The state is claimed once the certificate has proved the node's name.
         let (prepared, mut state) = start::open_state(&config, join.is_some(), accept_state_loss).await?;
         let ports = Ports::bind(&config, is_daemon).await?;
         let starting =
@@ -132,6 +134,8 @@ impl NodeBuilder {
         let gossip_file = starting.claim_state(state.directory).await?;
         is_visible.store(true, Ordering::Relaxed);
 
+        // 2. Build the parts. A worker of a cluster cannot tell yet which services exist, so `restore` makes it refuse unknown
+        //    services with UNAVAILABLE instead of UNIMPLEMENTED until it has met another node.
         let data_plane = starting.build_data_plane(&ports, &state.known_signers).await;
         let membership = starting
             .start_gossip(
@@ -154,9 +158,12 @@ impl NodeBuilder {
             reload_source,
         );
         let stack = starting.build_stack(&parts, &membership, services)?;
+        // 3. Accept other nodes, and publish this one.
         let (mut node, listeners) =
             starting.serve_peers(ports, parts, stack, membership, prepared, state.taken_ports).await?;
 
+        // 4. Keep the token signers and the known services up to date, and create a coordinator's own signers. Then wait for the
+        //    policy and the routes, and open the listeners.
         node.follow_signers(state.signers);
         node.remember_services(state.known_services);
         node.rotate_signers().await?;

@@ -106,6 +106,7 @@ fn between_nodes(
     let peers = PeerServiceServer::new(PeerCalls { streams: pool.streams().clone() })
         .max_decoding_message_size(FRAME_MAX);
     let relay = Relay::new(local.id.clone(), pool.clone(), parts.shutdown.clone(), config);
+    // The 16 bytes allow for the Protobuf encoding around the data.
     let relay = RelayServiceServer::new(relay).max_decoding_message_size(p2p_peer::relay::DATA_MAX + 16);
     let sessions = SessionServiceServer::new(Sessions { gossip: local.gossip.clone() })
         .max_decoding_message_size(p2p_peer::reauth::PROOF_MAX);

@@ -95,6 +95,7 @@ impl Node {
         }
         background.extend(renewing);
         if local.is_coordinator() {
+            // A retirement is the signed statement that `p2pctl leave` has stopped a member.
             background.push(tokio::spawn(gossip.clone().sign_retirements()));
         }
         let autosave = handles.live_config.config().state_autosave_interval;
@@ -259,7 +260,9 @@ async fn any_task_ended(tasks: &mut FuturesUnordered<JoinHandle<()>>) {
     }
 }
 
-/// Keeps the registry's endpoints, and the connections to them, in sync with the cluster.
+/// Keeps the registry's endpoints, and the connections to them, in sync with the cluster. The registry also learns how members
+/// are reached: not at all (`unreachable`), through a relay although they accept connections (`detours`), or directly although
+/// they are outbound-only (`on_lan`).
 async fn follow_cluster(registry: Arc<Registry>, pool: Arc<PeerPool>, mut view: watch::Receiver<Arc<View>>) {
     let mut unreachable = pool.unreachable();
     let mut detours = pool.relays().detours();

@@ -63,7 +63,7 @@ pub(super) enum Departure {
     Leaving {
         exits_within: Duration,
         detaching: bool,
-        /// Whether it will tell the ends of its tunnels when its last request has ended.
+        /// Whether the node, as a relay, will release its tunnels: tell the nodes at their ends once its last request has ended.
         releases: bool,
     },
 }
@@ -80,12 +80,12 @@ pub(super) struct Publisher {
     /// Where the nodes on its LAN reach an outbound-only node.
     pub(super) local_address: watch::Sender<Option<SocketAddr>>,
     relay_enabled: bool,
-    /// Whether the node is ephemeral; `None` if that is unknown.
+    /// Whether the node is ephemeral, so that nobody misses it once it has stopped; `None` if that is unknown.
     pub(super) ephemeral: watch::Sender<Option<bool>>,
     /// Whether the node is known to be permanent, by its configuration or its join. Its name then stays reserved while it is
     /// away.
     pub(super) keeps_name: watch::Sender<bool>,
-    /// Whether the node retires with its stop.
+    /// Whether `p2pctl leave` stops the node, so that the other nodes are not to expect it back.
     pub(super) is_retiring: watch::Sender<bool>,
     zone_and_labels: std::sync::Mutex<(String, Labels)>,
     policy: watch::Receiver<EnforcementStatus>,

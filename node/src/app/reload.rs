@@ -6,6 +6,10 @@
 //!
 //! All steps of a reload that can fail come before the first change. The last of them is the reload of the certificates, which
 //! are checked and activated in one step.
+//!
+//! An *issue* is something that does not work as configured. A listener, the access log or a service with an issue is an
+//! *unavailable part*: the node runs without it, and retries. To *repair the host* is to give it what the listeners need, such as
+//! their names in `/etc/hosts`.
 
 use super::{
     listeners::AllListeners,
@@ -182,7 +186,8 @@ impl LiveConfig {
         self.config.borrow().clone()
     }
 
-    /// Applies the first configuration. Its listeners accept once the caller opens them.
+    /// Applies the first configuration. Its listeners accept once the caller opens them. Here and in a reload, `never_dial` first
+    /// bars the upstreams from the listeners' addresses, since a call to a listener would loop.
     pub(super) async fn start(&self, mut prepared: Prepared) -> Result<BoundListeners, JoinError> {
         let log = self.open_log(&mut prepared).await?;
         let listeners = self.bind(&mut prepared);
@@ -367,6 +372,7 @@ impl LiveConfig {
         }
         // A listener that leaves the file may have entered the policy a moment ago.
         self.parts.listeners.read_policy();
+        // A reload also retries the ports that other programs had.
         self.parts.listeners.forget_taken_ports();
         self.parts.listeners.open(&self.config(), listeners);
         *applied = self.record(prepared);
@@ -407,6 +413,7 @@ impl LiveConfig {
         }
         parts.local.gossip.expected_members().set_absent_after(config.member_absent_after);
         parts.publisher.ephemeral.send_replace(config.ephemeral.or(parts.joined_ephemeral));
+        // Only a node that is known to be permanent has its name reserved while it is away.
         let keeps_name = match config.ephemeral {
             Some(is_ephemeral) => !is_ephemeral,
             None => parts.has_joined_as_permanent,

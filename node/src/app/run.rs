@@ -49,9 +49,12 @@ type AddServices<'a> = Box<dyn FnOnce(NodeBuilder) -> Result<NodeBuilder, Servic
 /// function is not generic, or every program that calls it would compile the node's start and its tasks again.
 #[inline(never)]
 fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCode {
+    // Takes over the sockets that systemd has stored for the previous process. That changes the environment, so it must come
+    // before any other thread runs.
     fdstore::inherit();
     p2p_persist::owner::enable_if_root();
     raise_open_files_limit();
+    // The TCP connections that the previous process has held open for this one.
     let parked = handover::inherit();
     let config = match file.load() {
         Ok(config) => config,
@@ -72,6 +75,8 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
     let parked = parked
         .inspect_err(|error| tracing::warn!(%error, "the TCP connections of the previous process are reset"))
         .unwrap_or_default();
+    // Closes the stored sockets that are no longer configured. `None`: the policy is not known yet, so the sockets that it may
+    // declare stay open.
     fdstore::retain(&config, None);
     let builder = add(NodeBuilder::new(config)).map(|builder| builder.resume(parked));
     let is_without_calls = builder.as_ref().is_ok_and(NodeBuilder::keeps_calls_off_main_runtime);
@@ -136,6 +141,7 @@ async fn serve(
     let mut hangup = signal(SignalKind::hangup()).map_err(|error| StartError::Signals { error })?;
     let (source, mut requests) = ReloadSource::new(file.path());
     let builder = builder.reload_from(source);
+    // Set just before other nodes can hear of this one.
     let is_visible = AtomicBool::default();
     let mut start = pin!(builder.start_announcing(&is_visible));
     let mut node = tokio::select! {

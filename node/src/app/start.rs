@@ -83,6 +83,7 @@ pub(super) async fn open_state(
         state::open(&owned_config).map(|state| (prepared, state))
     })
     .await??;
+    // Only a coordinator has had keys that sign access tokens. Other nodes would refuse a worker under its name.
     if !config.coordinator_mode && state.tokens.has_signed() {
         return Err(StartError::WasCoordinator { node: config.node_id.clone() });
     }
@@ -341,6 +342,7 @@ impl StartingNode {
         let gossip = &membership.gossip;
         let revoker = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
+        // A handover gives a worker's id to a new host, and voids the certificates of its earlier holders.
         let hand_over = move |node: &NodeId, held_since: u64| {
             let revoked = revoker.revoke(RevokeRequest::HandOver { node: node.clone(), held_since });
             runtime.block_on(revoked).map(drop)
@@ -385,6 +387,8 @@ impl StartingNode {
             Box::new(revoked_before),
         );
         let issuer = Arc::new(issuer.with_signer_ttl(config.token_signer_ttl));
+        // Before a rotation drops the old root, this coordinator *inherits* the revocations of the coordinators that are left
+        // behind: it signs them again, since nodes that join later could not verify them.
         let inheriting_gossip = gossip.clone();
         let runtime = tokio::runtime::Handle::current();
         let inherit =
@@ -482,6 +486,7 @@ impl StartingNode {
         taken_ports: TakenPorts,
     ) -> Result<(Node, BoundListeners), StartError> {
         let Self { config, identity, anchors, metrics, .. } = self;
+        // 1. Build the server, the publisher of this node's records, and the handles that a reload needs.
         let server = Server::new(
             ports.threads,
             stack.clone(),
@@ -525,7 +530,9 @@ impl StartingNode {
         };
         let live_config =
             LiveConfig::new(self.current_config.clone(), self.unavailable.clone(), reloadable, metrics);
+        // 2. Apply the configuration. The listeners are only bound here; `serve_clients` opens them.
         let listeners = live_config.start(prepared).await?;
+        // 3. Accept peer streams and connections.
         if config.peer_stream_enabled && !self.is_standalone {
             let registry = parts.registry.clone();
             let is_unary = Arc::new(move |path: &str| registry.is_unary(path));
@@ -533,6 +540,8 @@ impl StartingNode {
             streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
         }
         let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
+        // 4. Hand the background tasks to the node: the renewal of certificates, and `memory`, which saves the members'
+        //    addresses.
         let renewal = if self.is_standalone { None } else { Some(self.renewal(&parts, &publisher)) };
         let ca_renewer = self.ca_renewer(&parts.local.gossip);
         let memory = if self.is_standalone {

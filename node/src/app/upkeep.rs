@@ -21,7 +21,8 @@ const REISSUE_DELAY: Duration = Duration::from_secs(10);
 
 /// Delay after the first failed attempt; doubles after each failure. A node that has just started may have asked too early.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Maximum delay between attempts: less than the time for which a coordinator reports a refusal.
+/// Maximum delay between attempts. A coordinator reports a refused renewal for 10 minutes; retrying sooner keeps that report up
+/// while this node runs.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Why a renewal failed.
@@ -48,7 +49,7 @@ impl RenewalError {
     }
 }
 
-/// Reloads the public certificate whenever its files change.
+/// Reloads the public certificate, which a public CA has issued for browsers, whenever its files change.
 pub(super) async fn watch_public(files: PublicFiles, identity: Arc<IdentityStore>) {
     let mut last_error: Option<String> = None;
     loop {

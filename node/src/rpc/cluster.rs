@@ -105,7 +105,8 @@ pub(crate) fn listed(
     members
 }
 
-/// The expected members of which this node has no records. Members without `last_change` may still be booting.
+/// The expected members of which this node has no records. Members without `last_change` may still be booting. For a member that
+/// has stopped, `absent_at` is the time from which its absence is a finding.
 pub(crate) fn absent<'a>(expected: &'a Expectations, view: &'a View) -> impl Iterator<Item = NodeInfo> {
     expected.absent(view).map(|(node, member)| {
         let ExpectedMember { epoch, role, zone, address, services, down_since, withdrawn, .. } =
@@ -133,7 +134,7 @@ pub(super) fn missing(gossip: &Gossip) -> Vec<NodeInfo> {
 }
 
 /// The relays through which this node reaches a member. A member on the same LAN needs no relay. Otherwise this is the relay of a
-/// detour, or else the relays that the member lists.
+/// *detour*, by which this node reaches a member that is not outbound-only, or else the relays that the member lists.
 pub(super) fn via(gossip: &Gossip, node: &NodeId, member: &MemberView) -> Vec<String> {
     if !local_address(gossip, node, member).is_empty() {
         return Vec::new();

@@ -82,8 +82,9 @@ pub(super) fn dependants(view: &View, coordinator: &NodeId) -> Vec<NodeId> {
     dependants
 }
 
-/// Whether `node` may hold the key of a root: it is a coordinator whose certificate the root has issued directly, and this
-/// node does not hold that key. The first certificate of a coordinator that joined looks the same.
+/// Whether `node` may hold the key of a root, so that what it signs stays trusted until the CA is rotated: it is a coordinator
+/// whose certificate the root has issued directly. The first certificate of a coordinator that joined looks the same. So if this
+/// node holds the root's key, it assumes that `node` has joined here.
 fn may_hold_root(enrolment: &Enrolment, view: &View, node: &NodeId) -> bool {
     if enrolment.holds_root() {
         return false;

@@ -147,8 +147,8 @@ fn from_coordinator(extensions: &Extensions) -> Result<(), Status> {
     Ok(())
 }
 
-/// Like [`from_coordinator`], but also refuses a coordinator that has joined. Such a coordinator cannot create an admin, so it is
-/// not trusted to act for an admin either.
+/// Like `from_coordinator`, but also refuses a coordinator that has *joined*: it has only a CA of its own below the root, not the
+/// root's key. That CA cannot certify an admin, so its coordinator is not trusted to act for an admin either.
 fn from_root_coordinator(extensions: &Extensions) -> Result<(), Status> {
     from_coordinator(extensions)?;
     let caller = caller(extensions)?;

@@ -148,6 +148,8 @@ impl Session {
             // `false` sorts first, so the services of the system come first.
             let is_user_service = !path.is_reserved();
             let best = services.entry((is_user_service, path.service())).or_insert(method);
+            // The chosen method decides whose descriptors describe the service: preferably this node's, or else those of the
+            // method with the most providers.
             if method.rank() < best.rank() {
                 *best = method;
             }

@@ -46,6 +46,8 @@ impl TunnelEndService for TunnelEnd {
     ) -> Result<Response<AwaitCallsResponse>, Status> {
         let _permit = self.admit_wait()?;
         let request = request.into_inner();
+        // A relay that is *cutting over* has stopped accepting connections. Its grace then counts from each call's start, and
+        // otherwise from this request. `overdue` says that a call has had its time, and is still open.
         let step = if request.cutting_over { StopStep::CutOver } else { StopStep::Finish };
         let grace = Duration::from_millis(request.grace_ms.into());
         Ok(Response::new(AwaitCallsResponse { overdue: self.calls.wait(step, Instant::now(), grace).await }))

@@ -143,7 +143,8 @@ impl Server {
         })
     }
 
-    /// Begins to serve clients, including the connections that the previous process has `parked`.
+    /// Begins to serve clients, including the TCP connections that the previous process has `parked`. Those that cannot be
+    /// resumed are reset, and reported with the reason.
     pub(crate) fn open(
         self: &Arc<Self>,
         listeners: listener::BoundListeners,
@@ -309,6 +310,7 @@ impl Server {
             Err(limit) => limit,
         };
         self.metrics.refused(limit.label());
+        // Only these two limits follow from `connections_max`, whose refusals the node's statistics report.
         if matches!(limit, LimitReached::Node(_) | LimitReached::Listeners(_)) {
             self.stack.insight.refused_connections().add();
         }

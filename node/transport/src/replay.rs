@@ -1,4 +1,6 @@
 //! A request that can be sent again after a peer refused it unprocessed, even if a part of the body was already sent.
+//!
+//! The *budget* is the memory that the waiting data of all connections may take.
 
 use crate::{
     flow::{Budget, Charge},
@@ -75,7 +77,8 @@ impl SharedBody {
         self.charge.set(self.charge.bytes().min(self.bytes));
     }
 
-    /// Reads ahead of the reader up to [`READ_AHEAD_MAX`], while the budget has capacity. Returns false if the body fails.
+    /// Reads ahead of the reader up to [`READ_AHEAD_MAX`], while at most a quarter of the budget is in use. Returns false if the
+    /// body fails.
     fn poll_ahead(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         loop {
             self.charge.set(self.bytes);

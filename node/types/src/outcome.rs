@@ -156,7 +156,8 @@ impl CallOutcome {
     }
 
     /// Takes into account that the call has ended in the queue, after it had `waited` this long for an instance. A call that is
-    /// cancelled or times out there is treated as refused, unless its wait was very short.
+    /// cancelled or times out there is treated as refused, unless its wait was very short: no instance has served it, so it
+    /// counts as failed, but against no endpoint.
     #[must_use]
     pub fn in_queue(self, waited: Duration) -> Self {
         let is_dropped = matches!(self, Self::Cancelled | Self::Timeout);

@@ -115,6 +115,7 @@ impl Scope {
     /// receive a token that can change the cluster. Only issuing tokens is allowed beside writing.
     pub fn check_rights(&self) -> Result<(), MixedRights> {
         let writes = |glob: &MethodGlob| Right::of(glob).is_some_and(Right::writes);
+        // The glob must name that one method. `AuthService/*` matches it too, but grants more.
         let only_issues = |glob: &MethodGlob| glob.whole_service().is_none() && glob.matches(ISSUE_TOKEN);
         if !self.globs().iter().any(writes) {
             return Ok(());

@@ -50,6 +50,7 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     {
         return output.failure(&failure);
     }
+    // A node that has lost its revocations accepts no admin certificate, so root is then connected to the local socket instead.
     crate::context::use_socket_after_state_loss(&mut cli.global, output);
     let session = Session::new(&cli.global).warning_at(output);
     let outcome = match cli.command {

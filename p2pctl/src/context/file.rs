@@ -1,4 +1,7 @@
 //! The file of a user's contexts: reading, searching and changing it.
+//!
+//! A *context* is a named set of connection settings: the endpoints of a cluster, its CA, and the caller's credentials. p2pctl
+//! uses the *current* context by default.
 
 use super::{Context, DEV};
 use crate::{

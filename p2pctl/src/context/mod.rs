@@ -160,7 +160,8 @@ impl Context {
 }
 
 /// Fills in the settings that flags and environment omit, from the context or else with this host's socket.
-/// `authenticates_with_token` says whether `--token` authenticates the caller.
+/// `authenticates_with_token` is false for `token revoke`, which revokes the token of `--token`, and for `token exchange`, which
+/// ignores it. That token then does not count as credentials, and the context's token does not take its place.
 pub(crate) fn complete(global: &mut GlobalOptions, authenticates_with_token: bool) -> Result<(), Failure> {
     let contexts = Contexts::load()?;
     let context = match &global.context {

@@ -73,10 +73,11 @@ fn scalar(plain: &str) -> String {
         .any(|keyword| plain.eq_ignore_ascii_case(keyword));
     let is_numeral = plain.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit())
         && plain.bytes().all(|byte| byte.is_ascii_hexdigit() || b"+-._:x".contains(&byte));
+    // YAML 1.1 also reads `1_000` and `1:30` (base 60) as numbers. In YAML 1.2 they are strings, so they need quotes.
     if is_keyword || is_time(plain) || (is_numeral && plain.contains(['_', ':'])) {
         return format!("'{plain}'");
     }
-    // A float needs a point, and its exponent a sign.
+    // YAML 1.1 reads `1e5` as a string: there, a float needs a point, and its exponent a sign.
     if is_numeral
         && plain.parse::<f64>().is_ok_and(f64::is_finite)
         && let Some((digits, exponent)) = plain.split_once('e')

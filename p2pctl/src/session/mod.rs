@@ -533,6 +533,8 @@ impl<'a> Session<'a> {
             ErrorKind::Unauthenticated | ErrorKind::Tls => {
                 Failure::unauthenticated(message).hint(ADMIN_ADVICE)
             }
+            // The caller has given no certificate. At a socket, its Unix user identifies it, so an admin's certificate is advised
+            // only if the node has refused the caller rather than the request.
             ErrorKind::Denied
                 if self.global.cert.is_none()
                     && (error.refuses_principal() || self.endpoint().socket().is_none()) =>

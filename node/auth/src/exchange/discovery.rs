@@ -96,6 +96,7 @@ impl OidcProvider {
         let Some(env) = ProxyEnv::read(variable) else { return Ok(None) };
         let server = match env.server() {
             Ok(server) => server,
+            // An invalid proxy setting is no error for an issuer that is exempt from the proxy.
             Err(_) if self.issuer.parse().is_ok_and(|issuer| is_exempt(&env, &issuer)) => return Ok(None),
             Err(reason) => return Err(reason),
         };

@@ -37,9 +37,10 @@ struct Tables {
     tokens: HashMap<Box<str>, u64>,
     /// The entries with [`JOIN_TOKEN_PREFIX`], each with its expiry.
     join_tokens: BTreeMap<String, u64>,
-    /// The starts of members that an admin has declared gone, each with its expiry.
+    /// The starts of members that an admin has declared gone, each with its expiry. A new host may take such a worker's name.
     forgotten: BTreeMap<(NodeId, Epoch), u64>,
-    /// The highest epoch up to which each member is retired.
+    /// The highest epoch up to which each member is retired: nobody expects it back until it has a higher epoch. Unlike an entry
+    /// of `forgotten`, a retirement never expires, and frees no name.
     retired: BTreeMap<NodeId, Epoch>,
     subjects: HashMap<Box<str>, RevokedSubject>,
     banned: BTreeSet<NodeId>,
@@ -185,12 +186,14 @@ impl Revocations {
         self.read().is_revoked(holder, issued_at, signer)
     }
 
-    /// The Unix time before which tokens of the subject are revoked. No token may be issued with an earlier time.
+    /// The Unix time before which tokens of the subject are revoked. The issuer dates a new token no earlier, or the token would
+    /// be revoked at once.
     pub fn subject_before(&self, subject: &str) -> Option<u64> {
         self.read().subjects.get(subject).map(|subject| subject.before)
     }
 
-    /// The entries about join tokens that start with `prefix`, without it.
+    /// The entries about join tokens that start with `prefix`, without it. With the prefix of one token, these are that token's
+    /// uses and its revocation.
     pub fn join_token_entries(&self, prefix: &str) -> BTreeSet<String> {
         let tables = self.read();
         let entries = tables.join_tokens.range(prefix.to_owned()..);

@@ -72,7 +72,8 @@ pub(super) struct Claims<'a> {
     /// The patterns of the subjects for which it may issue tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) may_issue: Vec<String>,
-    /// Whether the token that issued it was entitled to choose its subject.
+    /// Whether the token that issued it was entitled to choose its subject. If not, a policy does not honour the subject. A token
+    /// without `minters` needs no such claim, since an admin has chosen its subject.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) vouched: bool,
 }

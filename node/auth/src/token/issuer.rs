@@ -237,12 +237,14 @@ impl Issuer {
         Self { signer_ttl: ttl.min(self.signer_ttl), ..self }
     }
 
-    /// The interval at which [`Self::rotate`] should be called.
+    /// The interval at which [`Self::rotate`] should be called. It is a small part of the time to spread, so that a successor is
+    /// created soon after it is due.
     pub fn rotation_interval(&self) -> Duration {
         (self.spread_time() / 10).max(Duration::from_secs(1))
     }
 
-    /// How long a new key is published before it signs, so that every node knows it by then.
+    /// How long a new key is published before it signs, so that every node knows it by then. It shrinks with a short
+    /// `signer_ttl`, so that it stays a small part of a key's life.
     fn spread_time(&self) -> Duration {
         (self.signer_ttl / 20).min(MAX_SPREAD)
     }
@@ -252,7 +254,8 @@ impl Issuer {
         let created_at = key.stored.created_at;
         let lifetime = key.not_after.saturating_sub(created_at).min(self.signer_ttl.as_secs());
         // The longest token lasts a third of the lifetime, so the key stops fitting after two thirds. The successor comes
-        // earlier.
+        // earlier, by twice its time to spread, but not within the first third, or a short-lived key would need a successor at
+        // once.
         let lead_time = (2 * self.spread_time().as_secs()).min(lifetime / 3);
         now.as_secs() + lead_time >= created_at + lifetime * 2 / 3
     }
@@ -278,6 +281,7 @@ impl Issuer {
             return Err(IssueError::NoCa(CaError::NotCa(identity.spiffe().to_string())));
         }
         let mut keys = self.keys();
+        // 1. Take the keys, from the disk at first, and keep those that are usable.
         let stored = if keys.is_empty() {
             self.store.signers()
         } else {
@@ -293,6 +297,7 @@ impl Issuer {
         if changed && !usable.is_empty() {
             self.store.store_signers(usable.iter().map(|key| key.stored.clone()).collect())?;
         }
+        // 2. Create a key if there is none, or the newest needs a successor.
         if usable.last().is_none_or(|newest| self.needs_successor(newest, now)) {
             match self.create_key(&identity, now) {
                 Ok(key) => {
@@ -309,12 +314,13 @@ impl Issuer {
                 }
             }
         }
+        // 3. Sign with these keys, and let this node's verifier know them without waiting for gossip.
         *keys = usable;
         let chains: Vec<Chain> = keys.iter().map(|key| key.chain.clone()).collect();
         drop(keys);
         if self.verifier.signers().restore(&chains, &identity.trust(), now) {
-            // Later calls of `learn` will see no change, so the cache must be cleared here: tokens of a removed key
-            // must not survive in it.
+            // The verifier's keys have changed. It will see no change when it next learns the keys from gossip, so its cache of
+            // verified tokens must be cleared here: tokens of a removed key must not survive in it.
             self.verifier.clear_cache();
         }
         Ok(changed)

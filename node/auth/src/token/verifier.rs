@@ -58,6 +58,7 @@ pub struct AccessToken {
     pub minters: Vec<Minter>,
     /// The token's subject as a header value for services.
     pub(crate) header: HeaderValue,
+    /// For which subjects the token may issue others, and whether its own minter was entitled to choose its subject.
     pub(super) delegation: super::Delegation,
 }
 
@@ -258,6 +259,7 @@ impl Verifier {
             holder,
             issued_at,
             expires_at,
+            // Releases up to 0.10.0 wrote a glob with a hyphen in an escaped form.
             scope: super::claims::unescape_globs(&scope).parse().map_err(TokenRefusal::Scope)?,
             signer: signer.issuer.name.clone(),
             kid: signer.key.kid().into(),

@@ -8,7 +8,8 @@ use p2p_proto::v1::{
 };
 use std::time::Duration;
 
-/// Minimum timeout for requests that make a node read its files or call all members, unless the connection's timeout is strict.
+/// Minimum timeout for requests that make a node read its files or call all members. It does not apply with the option `strict`,
+/// which p2pctl sets if the user has given a timeout.
 const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Connection {
@@ -24,7 +25,8 @@ impl Connection {
         self.examine_with(false).await
     }
 
-    /// [`Self::examine`], for which the node opens a new connection to each member.
+    /// [`Self::examine`], for which the node opens a new connection to each member. That also finds members that only an old
+    /// connection still reaches.
     pub async fn examine_anew(&self) -> Result<ExamineResponse, CallError> {
         self.examine_with(true).await
     }

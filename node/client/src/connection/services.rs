@@ -23,7 +23,7 @@ impl Connection {
         self.forwarding_to(node)?.list_services().await
     }
 
-    /// Changes a service at another member, through the connected coordinator.
+    /// `set_service_state` and `end_streams` for another member, such as one behind NAT, through the connected coordinator.
     pub async fn control_service(
         &self,
         request: ControlServiceRequest,
@@ -33,7 +33,8 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// Performs one step of a deploy.
+    /// Performs one step of a deploy on its *lease*: a hold that drains the named processes, changes no stored state, and ends by
+    /// itself unless it is renewed.
     pub async fn lease(&self, request: LeaseRequest) -> Result<LeaseResponse, CallError> {
         let mut client =
             RegistryServiceClient::new(self.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);

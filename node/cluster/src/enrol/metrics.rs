@@ -22,6 +22,8 @@ pub(super) struct EnrolMetrics {
 
 impl EnrolMetrics {
     pub(super) fn register(metrics: &Metrics) -> Self {
+        // The successes: a join, a repeated join that got its earlier result, a renewal, a renewal for a host that has lost its
+        // newest certificate, and the recovery of an expired certificate.
         let results =
             ["ok", "again", "renewed", "restored", "recovered"].into_iter().chain(EnrolRefusal::LABELS);
         metrics.constant(

@@ -225,7 +225,9 @@ impl Renewer {
         if let Some(issuer) = self.identity.current().chain_der().get(1).and_then(|ca| coordinator_of(ca)) {
             return issuer == *coordinator;
         }
-        // The root also signs the first certificate of a coordinator that joins, so the chain's length proves nothing.
+        // The root has issued this node's certificate, so `coordinator` is the issuer if it has the root's key. One that has
+        // *joined* has only a CA of its own. The length of its chain would not reveal that, since the root signs its first
+        // certificate, too.
         let member = self.view.borrow().members.get(coordinator).cloned();
         member.is_some_and(|member| {
             PeerCertificate::parse_chain(&member.records.node.certificate_chain)

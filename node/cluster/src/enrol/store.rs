@@ -53,7 +53,7 @@ struct EnrolState {
 
 impl EnrolState {
     /// Stores `newest` for `node`, and returns the former entry. First drops the certificates that expired before
-    /// `forget_before` and, at the limit, the certificate that expires next.
+    /// `forget_before` (Unix seconds), which are too old to be recovered, and, at the limit, the certificate that expires next.
     fn insert_newest(
         &mut self,
         node: &NodeId,
@@ -275,6 +275,8 @@ impl TokenStore {
 
 /// An upper bound of the size of `token` in the file, once all its uses are recorded.
 fn max_stored_bytes(token: &StoredToken) -> usize {
+    // The grant is stored in the token, and again in the certificate of each use. Twice a glob's length plus 16 bytes allows for
+    // its encoding in both places.
     let grant: usize = token.grant.iter().flatten().map(|glob| 2 * glob.len() + 16).sum();
     let uses = usize::try_from(token.uses).unwrap_or(usize::MAX);
     uses.saturating_mul(USE_BYTES.saturating_add(grant)).saturating_add(TOKEN_BYTES).saturating_add(grant)

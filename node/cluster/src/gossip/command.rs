@@ -32,7 +32,7 @@ pub(super) enum Command {
     Moved(std::net::SocketAddr),
     /// Replaces the seeds.
     SetSeeds(Vec<SeedAddress>),
-    /// Spreads a version of the policy without verifying it.
+    /// Spreads a version of the policy without verifying it: this node has signed it, or has read it from its own disk.
     AdoptPolicy { revision: Arc<Revision>, done: oneshot::Sender<()> },
     /// A probe has found out whether the other process with this node's id still listens.
     DuplicateProbed { listens: bool },
@@ -58,7 +58,8 @@ pub(super) enum Command {
     AnnounceLeaving { done: oneshot::Sender<Result<(), RecordRefusal>> },
     /// Signs, enforces and stores a revocation.
     Revoke { request: RevokeRequest, done: RevokeResponder },
-    /// Requests the revocations of other coordinators that this coordinator must re-sign.
+    /// Requests the revocations that this coordinator must re-sign, so that they still verify once an old root is dropped: those
+    /// of coordinators that are gone, or `left_behind` by a forced rotation of the root.
     Orphaned { left_behind: BTreeSet<NodeId>, done: oneshot::Sender<Vec<Revocation>> },
     /// Requests all statements about evictions and reassigned ids.
     Bans { done: oneshot::Sender<p2p_gossip::revocation::Bans> },

@@ -49,6 +49,7 @@ pub struct SharedExpectations {
 
 impl SharedExpectations {
     pub(super) fn new(setup: &super::GossipSetup, view: watch::Receiver<Arc<View>>) -> Arc<Self> {
+        // A standalone node expects nobody, whatever an earlier start has saved.
         let saved = if setup.may_have_peers { setup.file.expected() } else { ExpectedMembers::new() };
         Arc::new(Self {
             own: setup.own.node.clone(),
@@ -109,8 +110,8 @@ impl SharedExpectations {
         computed
     }
 
-    /// Whether a coordinator has retired or evicted this start of `node`. A stored revocation log may only record that the node
-    /// is forgotten.
+    /// Whether a coordinator has retired or evicted this start of `node`. Forgetting a node also retires it, but a stored
+    /// revocation log may have only the notice that it is forgotten, so that counts, too.
     pub(crate) fn is_dismissed(&self, node: &NodeId, epoch: Epoch) -> bool {
         let revocations = &self.revocations;
         revocations.is_evicted(node)
@@ -148,6 +149,7 @@ impl SharedExpectations {
             let members = u32::try_from(view.borrow_and_update().members.len()).unwrap_or(u32::MAX);
             let needs_save = self.with(|expected, _| expected.is_unsaved);
             let is_saved = !needs_save || self.save().await;
+            // After a failed save, `BOOT_GRACE` serves as the delay before the next attempt.
             sleep(if is_saved { DELAY_PER_MEMBER * members } else { BOOT_GRACE }).await;
             timeout(UPDATE_DELAY, view.changed()).await.ok();
         }

@@ -1,4 +1,8 @@
 //! Limits on received gossip. Frames that exceed the limits wait at the peer, not here.
+//!
+//! Each peer has a *time budget*, which limits both its frames and its bytes per second. A frame costs the time that its bytes
+//! take at `BYTES_PER_SECOND`, but at least `FRAME_TIME`, and the time that passes pays the costs off. A peer that owes more than
+//! `BURST` is read more slowly.
 
 use super::metrics::GossipMetrics;
 use p2p_gossip::wire::MAX_FRAME;

@@ -1,4 +1,4 @@
-//! An open gossip stream as the task holds it, and the errors of opening a stream.
+//! An open gossip stream as the gossip task holds it, and the errors of opening a stream.
 
 use super::outbox::Outbox;
 use p2p_gossip::{
@@ -78,14 +78,14 @@ pub(super) struct Link {
     pub(super) _drop_guard: oneshot::Sender<()>,
 }
 
-/// How a stream is dialled.
+/// How a stream is dialled. Handshakes slow a node down, so gossip runs only a few dials at a time: that is its *budget*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Urgency {
     /// At once: outside the budget of dials, and without waiting for a background dial.
     Urgent,
     /// Within the budget of dials.
     Background,
-    /// In the background, beside a stream that has fallen silent.
+    /// Like `Background`, but to a peer whose open stream has fallen silent, in order to replace that stream.
     Replacement,
 }
 

@@ -1,5 +1,8 @@
 //! The members' addresses, saved for the next start of this node, and for the end of a partition: members that were out of
 //! reach for so long that they are forgotten are still looked for.
+//!
+//! A member is *forgotten* once the view no longer has it. An *outbound-only* member has no public address, and is dialled only
+//! on a shared LAN. This node has an *uplink* while its view has a serving member that is not outbound-only.
 
 use p2p_gossip::engine::{MemberView, View};
 use p2p_persist::{GossipFile, KnownMember, PersistError};
@@ -58,11 +61,13 @@ impl MemberSaver {
     }
 
     /// Waits until a member is alive at an address that is not saved, since a crash before the next save would leave only the
-    /// seeds. Waits for ever while the view has more than [`FORGOTTEN_MAX`] members.
+    /// seeds. Waits for ever while the view has more than [`FORGOTTEN_MAX`] members: the file may then have no room for all of
+    /// them, so an unsaved address need not be new.
     async fn wait_for_new_member(&self) {
         let mut view = self.view.clone();
         loop {
             let members = u32::try_from(view.borrow().members.len()).unwrap_or(u32::MAX);
+            // Each round reads all members, so the delay grows with their number.
             tokio::time::sleep(COLLECT_DELAY.max(super::expected_members::DELAY_PER_MEMBER * members)).await;
             let saved: HashSet<_> = self.file.members().iter().map(|member| member.address).collect();
             let current = view.borrow_and_update().clone();

@@ -1,5 +1,8 @@
 //! The methods of [`Gossip`] that concern revocations. The gossip task owns the revocation logs, so most of them send a
 //! command to that task, and wait for its response.
+//!
+//! A *segment* is a signed batch of one coordinator's log. A *receipt* (`Enforced`) is the task's response to segments that it
+//! was asked to enforce.
 
 use super::{
     command::{Command, Enforced, RevokeRequest},
@@ -34,7 +37,8 @@ impl Gossip {
     }
 
     /// Re-signs in this coordinator's name the revocations of coordinators that are gone or `left_behind`, so that they
-    /// remain verifiable once the root behind their signatures is dropped. They are on disk when it returns.
+    /// remain verifiable once the root behind their signatures is dropped. They are on disk when it returns. `left_behind`
+    /// has the nodes without which a forced rotation of the root goes on.
     ///
     /// # Errors
     ///

@@ -1,5 +1,7 @@
 //! One gossip stream: a hello each way, then frames both ways until either side ends it.
 //!
+//! The gossip task holds the sending half of a stream, its *link*. A task of its own reads the other half.
+//!
 //! Messages compress poorly one by one, but resemble each other. So if both hellos offer it, each direction keeps a *history* of
 //! its last messages as the dictionary for compression.
 
@@ -229,6 +231,8 @@ impl Streams {
                 None => std::future::pending().await,
             }
         });
+        // `broke` is false only if the peer has closed the stream. It does that to free a slot, so the gossip task dials it again
+        // at once only after a break.
         let broke = loop {
             let read = tokio::select! {
                 read = incoming.frames.message() => read,
@@ -248,6 +252,7 @@ impl Streams {
                     break true;
                 }
             };
+            // Waits until the peer's budget (`allowance`) and the inbox admit the frame. Nothing more is read meanwhile.
             let Some(permit) = self.inbox.reserve(&peer, &allowance, &frame).await else { return };
             let (message, size) = match frame::read(frame, history.as_mut()) {
                 Ok(read) => read,

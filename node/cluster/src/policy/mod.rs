@@ -4,6 +4,10 @@
 //! apply ─ check ─ sign ─ disk ─► gossip ─► every node: parse ─ enforce ─ disk ─ publish the stamp
 //! ```
 //!
+//! A *stamp* names one signed version, and orders it among others. The *discarded* version is a former version of this node that
+//! has lost to one from the other side of a partition; it is stored beside the current version. *Markers* are files that prove
+//! that this node has held a policy, even if `policy.json` is lost.
+//!
 //! A node that may lack a policy closes its user services; [`PolicyWait`] and `reason_to_close` say when. Two time limits
 //! apply, to different states:
 //!

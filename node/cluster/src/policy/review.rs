@@ -79,6 +79,7 @@ impl PolicyStore {
 
     /// Whether `text` is the document of an earlier version.
     async fn is_earlier_version(self: &Arc<Self>, text: &str, current: Option<&Revision>) -> bool {
+        // An empty `previous_document` is no earlier version, so it must not match.
         if text.is_empty() {
             return false;
         }
@@ -88,7 +89,8 @@ impl PolicyStore {
         self.history().await.iter().any(|version| version.document == text)
     }
 
-    /// Whether this node knows that its cluster has had a policy, and enforces no policy.
+    /// Whether this node knows that its cluster has had a policy, and enforces no policy. `closed` says why the node refuses
+    /// calls of user services. The reason `STARTING` only means that it does not know yet whether there is a policy.
     fn lacks_policy(&self) -> bool {
         self.enforcement_status.borrow().closed.as_deref().is_some_and(|reason| reason != STARTING)
     }

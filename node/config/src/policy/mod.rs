@@ -267,6 +267,7 @@ pub(super) fn options() -> Options {
     options.coerce_quoted_scalars = true;
     options.merge_keys = MergeKeyPolicy::Merge;
     options.with_snippet = false;
+    // Aliases let a small document expand. These limits bound the nesting, and the values and text after expansion.
     options.alias_limits.max_total_replayed_events = 100_000;
     options.budget = serde_saphyr::budget! { max_depth: 16, max_nodes: MAX_POLICY_BYTES, max_total_scalar_bytes: 8 * MAX_POLICY_BYTES, enforce_alias_anchor_ratio: false };
     options
@@ -645,13 +646,15 @@ impl Reader {
         }
         self.document.mentions.push((line_of(method), Mention::Methods(path.to_string())));
         let policy = &mut self.document.policy;
+        // The test's caller is made up, and belongs to the cluster that the rules name. If they name none, any id will do.
         let cluster = policy.cluster().cloned().unwrap_or_else(|| "cluster".parse().expect("a valid id"));
         // Audit mode allows every call, so it is turned off for this decision.
         let audit = std::mem::take(&mut policy.audit);
         let decision =
             as_caller(&caller_entry, &cluster, |caller| policy.decide_typical(caller, path.as_str()));
         policy.audit = audit;
-        // No default admits a workload at a listener for TCP or HTTP.
+        // A workload can call in two ways. On the node's socket, the policy's default may admit it. At a listener for TCP or
+        // HTTP, only a rule does.
         let at_listener =
             if caller_entry.workload().is_some() { decision.without_defaults() } else { decision };
         let service = path.service();
@@ -659,7 +662,8 @@ impl Reader {
             .listeners
             .iter()
             .any(|listener| listener.service.is_some() && listener.target() == service);
-        // The default still admits the workload on the node's socket, so a denial must hold there.
+        // The way that is harder to pass is tested: an expected `allow` must hold at the listener, if the service has one, and an
+        // expected `deny` must hold on the socket.
         let decision = if has_listener && expects_allowed { at_listener } else { decision };
         if decision.allowed && !at_listener.allowed {
             self.document.mentions.push((line_of(from), Mention::AllowedByDefault(service.to_owned())));

@@ -1,5 +1,5 @@
 //! The rules across the settings of a service. They apply to entries of `services:` and to new registrations, but never to stored
-//! registrations.
+//! registrations: what an earlier release has stored must stay valid.
 
 use super::{HEALTH_INTERVALS, HealthCheck, HealthUrl, UpstreamAddress, UpstreamConfig};
 use crate::SeedHost;

@@ -36,6 +36,11 @@
 //! | `spread/wanted` | From whom is a newer version requested? | the requests for states, or for a policy, that peers have offered | the version arrives, or no offer is left |
 //!
 //! `Membership::member_list` is different: it is the list of active members as text, whose hash `members/lists` compares.
+//!
+//! A *state* is the signed records of one node, its owner. A *segment* is a signed run of a coordinator's numbered revocations,
+//! and a node's *positions* say which numbers it has. A *stamp* identifies a version of the policy. A *claim* is a peer's
+//! unproven word that this node has had some epoch. Others follow only the latest epoch, so `defence` may then take a higher one.
+//! A *guest* is a newly connected node, which gets news for a while although it is no neighbour.
 
 mod context;
 mod effect;
@@ -364,11 +369,13 @@ impl Engine {
 
     /// Updates the view from membership and records. Call it after every input.
     pub fn settle(&mut self, now: MonotonicTime, unix_ms: u64) {
+        // 1. Take a higher epoch if others know a later life of this node.
         if self.defence.raise_epoch(&mut self.cx, now, unix_ms, &self.own) {
             self.begin_epoch(now, unix_ms);
         }
         let cx = &mut self.cx;
         self.revocations.clock().advance(now, unix_ms / 1000);
+        // 2. Pass on the output of failure detection: packets, reports of refused connections, renewals and evidence.
         while let Some((to, packet)) = cx.membership.next_packet() {
             cx.send(&to, Kind::Membership(packet));
         }
@@ -378,6 +385,7 @@ impl Engine {
             cx.output.push_event(Event::Renewed);
         }
         self.evidence.add_findings(cx, now, unix_ms, self.roster.view());
+        // 3. Update the view, and forget what is due.
         self.update_members(now, unix_ms);
         self.purge(now);
     }

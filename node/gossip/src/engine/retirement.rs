@@ -1,5 +1,7 @@
-//! When a coordinator signs the retirement that a member has announced. Records last a day, but the signed entry also reaches a
-//! node that was away for longer.
+//! When a coordinator signs the retirement that a member has announced.
+//!
+//! A member *retires* by saying in its last record that it is not coming back, so that nobody reports it as missing. That record
+//! lasts only a day. So a coordinator also signs an *entry* in its revocation log, which reaches a node that was away for longer.
 
 use super::{
     View,
@@ -30,7 +32,7 @@ impl Retirements {
         self.signed_at.retain(|_, signed| now.since(*signed) < SIGNING_DELAY);
         let mut due = Vec::new();
         for (node, member) in &view.members {
-            // Nobody expects an ephemeral member anyway.
+            // An ephemeral member has declared that its absence is no problem, so it needs no entry.
             if !has_retired(member) || is_ephemeral(member) {
                 continue;
             }

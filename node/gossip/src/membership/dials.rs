@@ -2,6 +2,9 @@
 //!
 //! A slow response makes a node dial, and handshakes make responses slower. So only a few dials run at a time, the most useful
 //! first, and a member that was not reached is not dialled again until a growing backoff has passed.
+//!
+//! A dial opens a gossip stream to a member, or replaces a stream that has fallen silent. A member that is suspect or down *owes
+//! a response* once it was sent a message over an open stream. If none comes within a probe period, that stream is replaced.
 
 use p2p_proto::v1::gossip_message::Kind;
 use p2p_types::{MonotonicTime, NodeId};
@@ -140,7 +143,8 @@ impl Dials {
         let (node, dial) = waiting.min_by_key(|(node, _)| reason(node))?;
         dial.started_at = Some(now);
         self.slots.insert(node.clone(), now + slot_time);
-        // Relays are tried for the first stream to a member that this node probes, and after a failed dial.
+        // Relays are tried for the first stream to a neighbour or to a member that this node probes, and after a failed dial. A
+        // member that owes a response has a stream already, so its dial is a replacement.
         let is_observed = matches!(reason(node), Some(DialReason::Probe | DialReason::Neighbour));
         let is_first_stream = is_observed && !self.awaiting_response.contains_key(node);
         let seeks_relay = is_first_stream || self.backoffs.contains_key(node);
@@ -187,7 +191,7 @@ impl Dials {
         self.pending.remove(node).map(|dial| dial.messages).unwrap_or_default()
     }
 
-    /// Ends the backoff of `node`, because it has changed.
+    /// Ends the backoff of `node`. Call it when the member's state or records have changed, since a dial may work now.
     pub(crate) fn retry_soon(&mut self, node: &NodeId) {
         if let Some(backoff) = self.backoffs.get_mut(node) {
             backoff.until = MonotonicTime::default();

@@ -1,7 +1,8 @@
 //! How well this node itself keeps up: the score by which Lifeguard (Dadgar et al. 2018, section IV-A) detects whether a node's
 //! own host or network is the problem, and not the members that do not respond to it.
 //!
-//! While the score is above 0, the node opens no connection on behalf of another member.
+//! The score is 0 for a healthy node. While it is higher, the node opens no connection on behalf of another member. `foca` is the
+//! library that implements SWIM's probes and suspicions.
 
 use super::LifeId;
 
@@ -32,7 +33,8 @@ impl LocalHealth {
         self.times_late
     }
 
-    /// Counts a tick that came too late to judge others.
+    /// Counts a timer that has fired so late that the running probe was discarded. Without other members the score stays, since
+    /// no acknowledged probe could improve it again.
     pub(super) fn record_late_tick(&mut self, has_members: bool) {
         self.times_late += 1;
         if has_members {
@@ -50,7 +52,8 @@ impl LocalHealth {
         self.score = WORST.min(self.score + 1);
     }
 
-    /// Records the incarnation of a packet that foca sends. foca raises it only to refute a suspicion about this node.
+    /// Records the incarnation of a packet that foca sends. foca raises it only to refute a suspicion about this node, and being
+    /// suspected is a sign that this node does not keep up.
     pub(super) fn record_sent(&mut self, own: &LifeId, incarnation: u16) {
         if incarnation > self.incarnation(own) {
             self.worsen();

@@ -1,4 +1,4 @@
-//! The identity of a node in failure detection.
+//! The identity of a node in failure detection, which the library foca does by the SWIM protocol.
 //!
 //! In SWIM, a member that was declared down stays down. So a node that restarts, or was wrongly declared down, goes on under a
 //! new identity: a later *life*, which replaces the earlier life everywhere.
@@ -36,7 +36,7 @@ thread_local! {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "Life", into = "Life")]
 pub struct LifeId {
-    /// The tag of the node id, which foca compares in every scan of its members.
+    /// A hash of the node id. It is stored here because foca compares it in every scan of its members.
     tag: u64,
     life: Arc<Life>,
 }

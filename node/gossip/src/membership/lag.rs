@@ -39,6 +39,7 @@ impl Lag {
         let was_busy = self.average >= BUSY_LAG;
         // The cap rises with the average, so that one long stall has little effect, but lasting lag has.
         let late = late.min((3 * self.average).clamp(SAMPLE_MAX, LASTING_SAMPLE_MAX));
+        // The new sample weighs a quarter in the average. The peak fades by a sixteenth with each sample.
         self.average = (3 * self.average + late) / 4;
         self.probe_timeout = (self.average * STRETCH).clamp(self.probe_timeout, PROBE_TIMEOUT_MAX);
         self.peak = self.average.max(self.peak * 15 / 16);
@@ -62,6 +63,9 @@ impl Lag {
 
     /// `interval`, or longer on a busy host. While many nodes join, it also grows with their number: each newcomer wakes all the
     /// others, and a seed on the same host would get only an nth of its time.
+    ///
+    /// The result is the longest of `interval`, `STRETCH` times the average lag, and, while more than `STRETCH` members are
+    /// known during such a join, the peak lag beyond `TIMER_SLACK` times twice their number, within the two `JOINING` limits.
     pub(super) fn stretch(&self, interval: Duration) -> Duration {
         let joining_factor =
             if self.joining > STRETCH { (2 * self.joining).min(JOINING_STRETCH_MAX) } else { 0 };

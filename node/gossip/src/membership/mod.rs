@@ -31,6 +31,10 @@
 //! A *life* is one identity of a node ([`Life`]). A life that was declared down stays down, so the node *renews* itself: it goes
 //! on as a later life. A *verdict* is the statement that a life is down, and *hearsay* is a suspicion known only from gossip.
 //!
+//! A suspect *refutes* by announcing a higher *incarnation*, a counter within its life. `TurnUndead` is foca's message that tells
+//! a node that it was declared down. The *active view* consists of the *neighbours*, the few members that this node stays in
+//! touch with. *Guests* are newly connected nodes, which get news for a while although they are no neighbours.
+//!
 //! Papers: SWIM (Das, Gupta, Motivala 2002) for probes, suspicion and piggybacked dissemination; Lifeguard (Dadgar et
 //! al. 2018) for how confirmations shorten a suspicion. As in Lifeguard, a node that does not keep up gives its probes more
 //! time, but it goes by its late timers (`lag`): failed probes would also slow it down when many members have really failed.
@@ -284,7 +288,8 @@ impl Membership {
 
 /// Inputs.
 impl Membership {
-    /// Failure detection for the life `own`, which knows no other member yet. Each packet comes with its own wall-clock time.
+    /// Failure detection for the life `own`, which knows no other member yet. `_unix_ms` is unused, because the wall-clock time
+    /// is passed with each packet.
     pub fn new(own: LifeId, _unix_ms: u64, mut rng: StdRng) -> Self {
         let own_rng = StdRng::from_rng(&mut rng);
         Self {
@@ -339,7 +344,8 @@ impl Membership {
         self.receive_with_departures(now, unix_ms, peer, packet, has_records, |_| false)
     }
 
-    /// [`Self::receive`] for a caller that knows who `is_departing`, and so needs no time to refute its end.
+    /// `receive` for a caller that knows which members have announced that they leave (`is_departing`). A verdict on such a
+    /// member applies at once, since the member will not refute it.
     pub(crate) fn receive_with_departures(
         &mut self,
         now: MonotonicTime,

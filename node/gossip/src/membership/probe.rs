@@ -7,7 +7,10 @@
 //! random observers. A member that is in nobody's view (one of 60,000 at 128 members, with log2(n) + 4 slots) is noticed when
 //! views change, and by the connections that it had opened itself.
 //!
-//! The packets are foca's own; foca responds to them and forwards indirect probes.
+//! The *active view* is the few members that this node has as neighbours. If a target misses its direct response, other members,
+//! the *helpers*, probe it indirectly.
+//!
+//! The packets are those of foca, the SWIM library; foca responds to them and forwards indirect probes.
 
 use super::{
     LifeId, PROBE_PERIOD,
@@ -177,8 +180,9 @@ impl Prober {
         recent.add(now, REFUTATION_INTERVAL);
     }
 
-    /// Suspends the probes of a member that has just refuted a verdict. It still owes a response to each of the `members` that
-    /// have queried it about that verdict. So a probe would fail, and start the next suspicion.
+    /// Suspends the probes of a member that has just refuted the verdict that it is down, by taking a new generation. It still
+    /// owes a response to each of the `members` that have queried it about that verdict. So a probe would fail, and start the
+    /// next suspicion.
     pub(super) fn spare(&mut self, now: MonotonicTime, node: &NodeId, members: usize) {
         let requesters = u32::try_from(members.saturating_sub(self.neighbours.len())).unwrap_or(u32::MAX);
         self.spared.insert(node.clone(), now + (SPARED_PER_REQUESTER * requesters).min(SPARED_MAX));

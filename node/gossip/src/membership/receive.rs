@@ -3,6 +3,9 @@
 //! foca, the SWIM library, believes whatever it is given. So this filter keeps out what a faulty or stolen peer could abuse: a
 //! false source, epochs in the far future, members without signed records, and demands that this node *renew* itself (go on as a
 //! later life) too often. It also keeps out later lives of this node, which foca would declare down in response.
+//!
+//! An *update* is a statement about one member, which travels in a packet. A *list* names all members that its sender considers
+//! active (alive or suspect), and arrives in parts. The *mirror* is this node's indexed copy of foca's members.
 
 use super::{
     LifeId,
@@ -98,8 +101,9 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// The `packet` that was read from `bytes`, with only the updates that foca may see, and without the `withheld` updates.
-    /// Updates about nodes without records are stored in `unverified`.
+    /// The `packet` that was read from `bytes`, with only the updates that foca may see. Updates about nodes without records are
+    /// stored in `unverified`. The `withheld` updates are dropped, too: verdicts whose members still get time to refute them, and
+    /// suspicions that this node has already refuted.
     pub(super) fn filter_packet(
         &self,
         packet: Packet,
@@ -145,6 +149,7 @@ impl Arrival<'_> {
         let news = listed.iter().filter(|member| is_new_in_list(member, swim, self.unix_ms));
         let mut new = Vec::new();
         let mut without_records = Vec::new();
+        // A proper part has at most `LIST_PART` members, so this limit only bounds the work for an oversized part.
         for member in news.take(2 * LIST_PART) {
             let node = &member.id().node;
             let alive = Member::new(member.id().clone(), member.incarnation(), State::Alive);

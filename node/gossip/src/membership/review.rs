@@ -3,7 +3,7 @@
 //!
 //! A *verdict* declares a member down. Another node's verdict may come from beyond a partition, so it is *early*, and waits,
 //! until the member has had time to refute it here. A member refutes a suspicion by raising its incarnation. A *tag* is the hash
-//! of a node id, which foca calls `addr`.
+//! of a node id, which foca calls `addr`. foca is the SWIM library, and the *mirror* is this node's copy of foca's members.
 
 use super::{
     CORRECTIONS_PER_PACKET, LifeId, mirror::Mirror, packet::Packet, receive::Arrival, suspicion::Suspicions,
@@ -82,7 +82,9 @@ fn is_verdict(update: &Member<LifeId>, mirror: &Mirror) -> bool {
         && mirror.active(&update.id().node).is_some_and(|known| known.id() == update.id())
 }
 
-/// A member that is declared down gets time to refute that, unless it has announced its end or has had that time here.
+/// Whether a verdict on `life` must wait. It need not if the member has announced its end, by sending the verdict itself or as
+/// `is_departing` says. Nor need it if this node has suspected the member for so long that the same suspicion may have run out at
+/// another node: the member has then had its time to refute.
 fn needs_time_to_refute(
     life: &LifeId,
     arrival: &Arrival<'_>,

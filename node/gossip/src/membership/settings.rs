@@ -1,4 +1,8 @@
-//! foca's configuration, depending on the size of the cluster.
+//! The timings of failure detection, and the configuration of foca, the library that implements SWIM. Both depend on the size of
+//! the cluster.
+//!
+//! A suspect *refutes* by announcing that it is alive. An *accuser* is a member whose connection the suspect has refused. That is
+//! stronger evidence than silence, so accusers shorten the time to refute. Each accuser after the first is a *confirmation*.
 
 use foca::PeriodicParams;
 use std::{
@@ -56,6 +60,7 @@ pub(super) struct RefutationTimeout {
 
 /// The time that suspects have to refute in a cluster of `members`, including this node.
 pub(super) fn refutation_timeout(members: usize) -> RefutationTimeout {
+    // Each time grows with every tenfold of the cluster, for the reason given at `suspicion_timeout`.
     let digits = members.max(1).ilog10();
     RefutationTimeout {
         silent: suspicion_timeout(members),
@@ -95,8 +100,8 @@ impl RefutationTimeout {
 
 /// foca's configuration for a cluster of `members`, including this node.
 pub(super) fn config(members: usize) -> foca::Config {
-    // 12 up to 99 members, and 4 more per further tenfold. `new_lan` uses 4·log10(n+1), with which 15 of 1,500 updates
-    // missed a node at n = 16; with 12, none of 10,000 did.
+    // How often each update is passed on: 12 times up to 99 members, and 4 more per further tenfold. foca's preset `new_lan` uses
+    // 4·log10(n+1), with which 15 of 1,500 updates missed a node at n = 16; with 12, none of 10,000 did.
     let transmissions = 8 + 4 * members.max(10).ilog10();
     let one = NonZeroUsize::MIN;
     foca::Config {
@@ -113,6 +118,7 @@ pub(super) fn config(members: usize) -> foca::Config {
         notify_down_members: true,
         // Exchanges compare the known members over open connections instead; see `engine::members::lists`.
         periodic_announce: None,
+        // Members that are down may only be beyond a partition, so a few of them are contacted again and again.
         periodic_announce_to_down_members: Some(PeriodicParams {
             frequency: Duration::from_secs(20),
             num_members: NonZeroUsize::new(2).unwrap_or(one),

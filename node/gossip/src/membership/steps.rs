@@ -2,6 +2,12 @@
 //! concerns.
 //!
 //! They come in this order: timers and probes, suspicions and verdicts, what members are sent, and foca's output.
+//!
+//! foca (`swim`) is the library that implements SWIM, and its *mirror* is this node's index of foca's members, in which a *tag*
+//! is the number that stands for a node. A member is *active* while it is alive or suspect, and *lost* once it is down. A
+//! *verdict* is the statement that a life is down, and *hearsay* is a suspicion known only from gossip. A suspect *refutes* a
+//! suspicion with a higher incarnation, and a verdict by a *renewal*: it goes on as a later life. `health` scores how well this
+//! node itself keeps up, and `lag` measures how late its timers fire.
 
 use super::{
     CORRECTIONS_PER_PACKET, LifeId, Membership, PROBE_PERIOD, Reason,
@@ -30,11 +36,14 @@ impl Membership {
             return;
         }
         let late = now.since(due);
+        // Suspects gain time because this node is busy. If it did not run at all (`OVERSLEPT`), they also gain the whole delay,
+        // since their refutations may be waiting to be read.
         let gained = self.lag.record(late);
         self.suspicions.add_busy_time(gained);
         if late >= OVERSLEPT {
             self.suspicions.add_slept_time(late);
         }
+        // The response to the probe in progress may be waiting to be read, so that probe proves nothing.
         if late >= PROBE_SLACK {
             self.prober.discard_probe();
             self.health.record_late_tick(self.active_count() > 0);
@@ -80,6 +89,7 @@ impl Membership {
             return;
         }
         self.health.worsen();
+        // This node seems cut off itself, so every member would fail its probe.
         if self.isolation.is_assumed(now) {
             return;
         }
@@ -161,14 +171,18 @@ impl Membership {
     /// Declares suspects down whose time has run out. If no message has arrived in all that time, this node may be cut off
     /// itself. It then does not gossip the verdict, and drops the verdict in [`Self::record_contact`].
     pub(super) fn expire_suspicions(&mut self, now: MonotonicTime) {
+        // 1. Send silent suspects the verdicts that others have reported, so that they can refute them.
         for verdict in self.suspicions.take_unrefuted_verdicts(now) {
             self.query_about_verdict(now, verdict);
         }
+        // 2. Give more time to suspects that have had no chance: their ping still waits for its dial, or this node has heard
+        //    nobody, and its link may have returned since the last ping.
         self.suspicions.postpone_hearsay(now, |node| self.dials.awaits_dial(now, node, PROBE_PERIOD));
         let to_ping = self.suspicions.take_final_pings(now, self.isolation.last_contact());
         if !to_ping.is_empty() {
             self.notify_suspects(|suspicion| to_ping.contains(&suspicion.identity.node));
         }
+        // 3. Declare the remaining suspects down.
         for suspicion in self.suspicions.take_due(now) {
             let accusers = suspicion.accusers.len();
             let reason = Reason::RanOut { after: now.since(suspicion.since), accusers };
@@ -259,6 +273,8 @@ impl Membership {
                 if has_refuted {
                     self.prober.record_refutation(now, &life.node);
                 }
+                // A member that has just renewed itself is busy answering all who have queried it. A probe would fail and start
+                // the next suspicion, so its probes are suspended for a while.
                 let has_renewed = before.id().epoch == life.epoch && before.id().generation < life.generation;
                 if has_renewed {
                     self.prober.spare(now, &life.node, count);

@@ -1,4 +1,5 @@
-//! foca, with its timers and an index of its members.
+//! Wraps foca, the library that implements the SWIM membership protocol, with its timers and the *mirror*: a copy of foca's
+//! members by node id, which needs no scan and reveals what each input has changed.
 //!
 //! Most of foca's errors are ignored. They concern single packets or timers (a probe cycle interrupted by a stall, a timer of a
 //! past connection state), and the instance stays usable.
@@ -121,7 +122,7 @@ impl Swim {
         }
     }
 
-    /// Sets foca's timers, each after a delay that `stretch` may lengthen, and returns the rest of its output.
+    /// Sets foca's timers, and returns the rest of its output. `stretch` lengthens each delay while this node's host is busy.
     pub(super) fn take_output(
         &mut self,
         now: MonotonicTime,

@@ -92,8 +92,8 @@ pub trait Keyring {
         unix_s: u64,
     ) -> Result<Signer, String>;
 
-    /// Returns this same state if it has already been opened. This saves time and memory when many nodes with
-    /// the same trust share a process; a single node opens each state only once anyway.
+    /// The result of *opening* this same state earlier, that is, of verifying and decoding it. This saves time and memory when
+    /// many nodes with the same trust share a process; a single node opens each state only once anyway.
     fn opened(&self, _state: &OwnerState) -> Option<Arc<Owner>> {
         None
     }

@@ -1,4 +1,8 @@
 //! The merged states of all owners.
+//!
+//! An *owner* is a node that publishes records, and a *state* is all its records with their signed manifest. The *heading* of a
+//! state has its owner, epoch and sequence, not verified yet; to *open* a state is to verify and decode it. In a *comparison*,
+//! two nodes find the states in which they differ, by their hash trees (`tree`).
 
 use super::{
     Heading, Keyring, MAX_OWNERS, MAX_STORE_BYTES, RecordRefusal, RecordView,

@@ -114,7 +114,8 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Records that an owner's state has changed, and whether it takes part in comparisons from now on.
+    /// Records that an owner's state has changed. The owner stays in the tree only if it `is_compared` with other stores, which
+    /// excludes an owner that is banned or no longer stored.
     pub(super) fn set(&mut self, owner: &NodeId, is_compared: bool, keyring: &dyn Keyring) {
         let position = position_of(owner, keyring);
         let leaf = (position, Some(owner.clone()));

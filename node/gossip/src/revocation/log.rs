@@ -170,7 +170,8 @@ impl Segments {
         theirs.flat_map(|log| &log.held).any(|range| range.last > last_published)
     }
 
-    /// Whether `own` uses at most half of its logs, and a quarter of its revocations.
+    /// Whether `own` uses at most half of its logs, and a quarter of its revocations. Each reopening takes one more log, and
+    /// other nodes store the revocations once more, so false claims of a rollback must not be able to use up either limit.
     fn has_capacity_to_reopen(&self, own: &NodeId) -> bool {
         let entries: usize = self.logs_of(own).map(|(_, log)| log.entries).sum();
         self.logs_of(own).count() <= MAX_LOGS / 2 && entries <= MAX_OF_SIGNER / 4

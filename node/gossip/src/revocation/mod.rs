@@ -10,8 +10,11 @@
 //! | `notice` | entries about lost hosts and admins |
 //! | `ban` | who is evicted, from all evictions and readmissions |
 //!
-//! A coordinator numbers its revocations and signs runs of them as *segments*. [`Segments`] enforces these
-//! rules:
+//! A coordinator numbers its revocations in a *log*, and signs runs of them as *segments*. To *fold* is to replace many small
+//! segments with one. A coordinator that finds its numbers reused, as after a restored backup, begins a new log, so it may have
+//! several. Each eviction or readmission of a node has a *counter*, which orders it among those of that node.
+//!
+//! [`Segments`] enforces these rules:
 //!
 //! - A segment is accepted only if a coordinator has signed it for itself, with a certificate that was valid at that time. It
 //!   does not matter who delivers it.

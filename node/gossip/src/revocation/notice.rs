@@ -11,11 +11,13 @@ const FORGOTTEN_FOR: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 /// A coordinator's statement about a lost host or an admin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// `forget NODE EPOCH`: this start of a member is not expected back.
+    /// `forget NODE EPOCH`: this start of a member is not expected back. Until the notice expires, another host may join under a
+    /// worker's name.
     Forget(NodeId, Epoch),
     /// `admin NAME TIME`: the admin's certificates that were issued before this Unix time are void.
     RevokeAdmin(NodeId, u64),
-    /// `retire NODE EPOCH`: nobody expects the member until it has a higher epoch. It never expires, and frees no name.
+    /// `retire NODE EPOCH`: nobody expects the member until it has a higher epoch. Unlike `Forget`, this notice never expires,
+    /// and does not let another host take the name.
     Retire(NodeId, Epoch),
 }
 

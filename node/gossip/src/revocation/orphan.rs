@@ -16,8 +16,9 @@ pub(crate) struct Orphaned {
 }
 
 impl Segments {
-    /// What `own` must revoke itself before a root is dropped: every revocation that still applies and whose coordinator does not
-    /// stay, unless it is already in `own`'s log. These revocations take at most half of `own`'s free capacity.
+    /// What the coordinator `own` must revoke itself before a root is dropped: every revocation that still applies, unless its
+    /// signer `stays` verifiable or it is already in `own`'s log. These revocations take at most half of `own`'s free capacity,
+    /// so that `own` can still revoke afterwards.
     pub(crate) fn orphaned(
         &self,
         own: &NodeId,
@@ -57,6 +58,8 @@ impl Segments {
 fn is_inherited(entry: &Revocation, signer: &NodeId, own: &NodeId, bans: &Bans, unix_s: u64) -> bool {
     match &entry.what {
         Some(What::Node(eviction)) => {
+            // An eviction or readmission is dropped if either coordinator has made a newer statement about that node, if the
+            // signer is evicted and so not trusted, or if it is about `own` itself.
             let is_overruled = bans.is_overruled(signer, eviction) || bans.is_overruled(own, eviction);
             !is_overruled && !bans.banned().contains(signer) && eviction.node_id != own.as_str()
         }

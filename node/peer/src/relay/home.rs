@@ -148,6 +148,7 @@ impl Reachability {
                     // Accepting a tunnel takes a new call, so this node listens anew once its connection takes no new calls. The
                     // relay ends the earlier stream, after what it has queued there.
                     if !connection.validity.allows_new_calls() || connection.as_ref().is_closed() {
+                        // The previous replacement is not complete yet, so this connection has failed almost at once.
                         if incoming.len() > 1 {
                             return Err(Status::unavailable("its connections do not last"));
                         }
@@ -229,6 +230,7 @@ impl Reachability {
                     .dial_back(DialBackRequest {})
                     .await
             };
+            // One timeout for this request with its dial, and one for the member's dial-back.
             let Ok(Ok(response)) = timeout(2 * REQUEST_TIMEOUT, request).await else { continue };
             if response.into_inner().reached {
                 return DialBackResult::Reached;

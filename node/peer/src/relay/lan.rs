@@ -99,7 +99,8 @@ impl LanPaths {
         self.handshaker.handshake(OUTBOUND_ONLY, class, tcp).await?.expect_node(node)
     }
 
-    /// [`Self::dial`] for `target`, which also passes a large message if `needs_proof`.
+    /// [`Self::dial`] for `target`. If the caller doubts the path (`needs_proof`), a large message must also pass each way: a
+    /// path that drops full packets may still let a handshake through.
     pub(super) async fn dial_target(
         &self,
         target: &LanTarget,
@@ -171,7 +172,8 @@ impl LanPaths {
         tokio::spawn(probe_until_reached(Arc::downgrade(self), target, first_delay));
     }
 
-    /// Forgets members that are gone or have moved, and tries the new address of each member to which the pool has a slot.
+    /// Forgets members that are gone or have moved. Tries the new address of each member that this node uses, which is one that
+    /// has an entry in `slots`, the pool's table of connections.
     pub(crate) fn follow(self: &Arc<Self>, before: &View, view: &View) {
         for change in view.changes(before) {
             let old = change.before.map(|member| &member.records.node.local_address);

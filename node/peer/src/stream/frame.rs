@@ -47,7 +47,8 @@ fn common_name(name: &[u8]) -> Option<HeaderName> {
 #[derive(Debug)]
 pub struct Packed {
     pub(super) call: PeerCall,
-    /// The access token, if it travels in a slot and not in the headers of `call`.
+    /// The access token, if it is not in the headers of `call`. A stream sends each token only once, and later calls name its
+    /// slot in a table that both ends keep.
     pub(super) token: Option<HeaderValue>,
     /// The size of the request's headers, as HTTP/2 counts it.
     pub(super) head_size: usize,

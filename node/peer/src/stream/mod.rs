@@ -121,8 +121,9 @@ impl Streams {
         })
     }
 
-    /// Starts opening and accepting streams. `service` serves their calls. A response that nobody reads is abandoned if its
-    /// method `is_unary`. `address` is this node's address as the cluster knows it.
+    /// Starts opening and accepting streams. `service` serves their calls. If a caller stops reading a response, the call times
+    /// out if its method `is_unary`; any other call waits without limit. `address` is this node's address as the cluster knows
+    /// it.
     pub fn switch_on(
         &self,
         service: Service,

@@ -1,4 +1,7 @@
 //! The calls in flight of one end of a stream, and the handling of frames about them.
+//!
+//! A response may come in several parts. The caller sends *credit frames* (grants) as it reads them, which allow the peer to send
+//! more. A call's `Waiter` is the channel to its caller: `Head` until the first part has arrived, and `Rest` for later parts.
 
 use super::{
     caller::{QueuedPart, Reply, StreamLost, Waiter},
@@ -78,7 +81,7 @@ impl OutboundState {
 #[derive(Debug)]
 pub(super) struct OutboundHalf {
     pub(super) peer: Arc<str>,
-    /// Whether the peer keeps access tokens in slots.
+    /// Whether the peer remembers access tokens in numbered slots, so that each token travels only once.
     pub(super) has_token_slots: bool,
     state: Mutex<OutboundState>,
     pub(super) queue: Queue,
@@ -170,6 +173,7 @@ impl OutboundHalf {
     pub(super) fn close(&self) {
         let mut state = self.lock_state();
         if !std::mem::replace(&mut state.closed, true) {
+            // Calls are numbered from 1, so 0 marks a frame about the stream itself.
             self.queue.send(0, Kind::Closing(PeerClosing {}), None);
         }
     }

@@ -1,4 +1,5 @@
-//! The metrics by service. Unlike the metrics by method, they count what the statistics count, and outlast a service's hosts.
+//! The metrics by service. Unlike the metrics by method, they count only the calls that enter the cluster at this node, as the
+//! statistics of `Insight` do. A service keeps its series while the registry knows its name, even if it has no provider.
 
 use super::Insight;
 use crate::registry::Registry;
@@ -58,6 +59,7 @@ impl Totals {
         if let Some(total) = self.0.get_mut(service) {
             return change(total);
         }
+        // `<=` leaves room for the entry of `OTHERS` beside the named services.
         let name = if self.0.len() <= SERVICES_MAX { service } else { OTHERS };
         change(self.0.entry(name.to_owned()).or_default());
     }
@@ -104,7 +106,7 @@ impl ServiceCollector {
         }
         for shard in &self.insight.shards {
             let new = std::mem::take(&mut lock(shard).unexported);
-            // The statistics also have the node's own Echo.
+            // The shards also count calls of the built-in Echo. These metrics are for users' services, so it is left out.
             for (service, addition) in new.0.into_iter().filter(|(service, _)| !service.starts_with("p2p.")) {
                 let name = crate::registry::names(&service).find(|name| known.contains(name));
                 exported.update(name.as_deref().unwrap_or(OTHERS), |total| total.add(addition));

@@ -76,6 +76,8 @@ impl<C: Clock + Clone> Budget<C> {
         let bucket_size = NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN);
         let quota = Quota::with_period(period)?.allow_burst(bucket_size);
         let since = ledger.clock.now().duration_since(ledger.origin);
+        // governor's limiter counts time from its own creation, and the shared keys from the ledger's. `since` converts between
+        // the two. A `Pacer` uses the ledger's time itself, and so passes zero.
         let keys = SharedKeys::new(ledger.keys.clone(), since);
         let number = ledger.next_number.fetch_add(1, Ordering::Relaxed);
         let limiter = RateLimiter::new(quota, keys, ledger.clock.clone());

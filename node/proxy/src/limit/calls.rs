@@ -1,4 +1,7 @@
 //! Limits on concurrent calls, in total and per client.
+//!
+//! A *client* is whom a call is counted against: the holder of a certificate, a token's subject, a workload, a Unix user, or else
+//! an address. For a forwarded call, it is the forwarding node.
 
 use super::{
     Client,

@@ -1,4 +1,6 @@
-//! Budgets for the methods that a class would not fit. They are no settings; `rate_limit_overrides` replaces them.
+//! Rate limits of their own for token exchanges and deploys. These methods would otherwise share the limit of the default rate
+//! class, which is too lax for exchanges and too strict for deploys. The limits are no settings; a rule of `rate_limit_overrides`
+//! replaces them.
 
 use super::budget::{Budget, Ledger};
 use governor::clock::Clock;
@@ -46,8 +48,9 @@ impl<C: Clock + Clone> FixedBudgets<C> {
         if path == exchange::METHOD {
             return Some(&self.exchanges);
         }
-        // Only callers who may deploy get the budget of deploys. Any other caller would be denied, and could use that budget to
-        // fill the audit log, which has a line for each denial.
+        // Only callers who may deploy get the budget of deploys. That includes every user of this host, since an `access` rule
+        // may list one. Any other caller would be denied, and could use that budget to fill the audit log, which has a line for
+        // each denial.
         let may_deploy =
             caller.has_writing_token() || caller.is_admin_or_operator() || caller.user().is_some();
         if may_deploy && DEPLOY.contains(&(path, DeployTarget::OneService)) {

@@ -1,4 +1,7 @@
 //! The state stored for clients: one number per client and budget, and at most [`KEYS_MAX`] of them.
+//!
+//! A *budget* is one rate limit. The *ledger* is the state that all budgets share, and that outlasts a reload: these keys, and
+//! the origin of their times.
 
 use governor::{nanos::Nanos, state::StateStore};
 use p2p_telemetry::Metrics;
@@ -119,8 +122,8 @@ impl Keys {
             let before = shard.len();
             let retained = shard.values().filter(|state| **state > past).count();
             if retained < shard.capacity() / 4 {
-                // Cheaper than removing them one by one. Not done on each eviction, so that a busy shard need not grow again
-                // after it.
+                // The shard would be mostly empty, so it is rebuilt, which frees its memory and is cheaper than removing the keys
+                // one by one. A fuller shard keeps its capacity, so that it need not grow again after each eviction.
                 *shard = shard.drain().filter(|(_, state)| *state > past).collect();
             } else if retained < before {
                 shard.retain(|_, state| *state > past);

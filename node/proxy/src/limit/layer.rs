@@ -23,8 +23,8 @@ pub trait Metered {
     }
 }
 
-/// Refuses requests beyond their client's rate, with the exact time after which a retry passes. The key is `tower_governor`'s
-/// (`ByClient`), the buckets are `governor`'s.
+/// Refuses requests beyond their client's rate, with the exact time after which a retry passes. A *client* is the party
+/// whose requests share a bucket; `Client::of` derives it from the caller.
 #[derive(Clone, Copy, Debug)]
 pub struct RateLimitLayer<'a>(pub &'a Limits);
 
@@ -68,7 +68,8 @@ impl<R: Metered, S: Service<R, Error = Fault>> Service<R> for RateLimit<'_, S> {
 }
 
 impl Limits {
-    /// [`Self::refuse_client`] for an authenticated caller.
+    /// Records that a limit has refused `caller`, and returns `fault`. If that happens too often, the fault gets a delay; if far
+    /// too often, the connection is closed, unless other clients use it, too.
     pub fn refuse(&self, caller: &Caller, fault: Fault) -> Fault {
         self.refuse_client(&Client::of(caller), caller.connection.used_only_by(caller.address), fault)
     }

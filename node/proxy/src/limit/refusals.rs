@@ -64,6 +64,7 @@ impl<C: Clock + Clone> RefusalDelays<C> {
             "rate_limit_connections_closed",
             "Connections closed because their clients were refused thousands of times a second",
         );
+        // A budget takes its rate per minute. It is `None` only for a rate of 0, so both exist.
         let prompt_budget = Budget::new(PROMPT_PER_SECOND * 60, PROMPT_PER_SECOND, ledger);
         let delayed_budget = Budget::new(FLOOD_PER_SECOND * 60, FLOOD_BURST, ledger);
         let pacer = Pacer::new(DELAYED_PER_SECOND, READ_DELAY_MAX, ledger);

@@ -1,6 +1,9 @@
 //! Names that are both in a namespace and in a package: `orders` in `shop`, and `shop.orders` without a namespace.
 //!
 //! The later registration is refused. If two nodes did not know of each other, `precedence` keeps their calls apart.
+//!
+//! An *offer* is what a process behind this node provides. A name that this node already publishes in the same form, with or
+//! without a namespace, is not checked again: a further instance of it adds no clash.
 
 use super::{Offer, OverruleCause, Registry, overruled::published, precedence::packages};
 use p2p_proto::v1::{Coverage, ServiceRecord};

@@ -1,8 +1,11 @@
 //! Metrics of requests, by method.
 //!
-//! The counters of a method are looked up once, when the table is built; each request then costs a few additions and takes no
-//! lock. Only methods in the registry are counted by name, and at most [`METHODS_MAX`] of them, so that whatever the cluster
-//! publishes cannot exhaust the memory of the monitoring system.
+//! The counters of a method are looked up once, when the registry builds its *table* of methods; each request then costs a few
+//! additions and takes no lock. Only methods in the registry are counted by name, and at most [`METHODS_MAX`] of them, so that
+//! whatever the cluster publishes cannot exhaust the memory of the monitoring system.
+//!
+//! A *part* is a `RequestRole`. The users' *traffic* is a second count, for `SystemService.GetMetrics`: it sums up the calls of
+//! users' services and of `Echo`, so that monitoring does not change it.
 
 use super::{
     ages::{Ages, SlotIndex},
@@ -220,8 +223,8 @@ impl MethodMetrics {
         }
     }
 
-    /// Counts a call in the users' traffic only. That is all for a generic call, which arrives as part of a request for another
-    /// method.
+    /// Counts a call in the users' traffic only. A call through `RpcService` or `POST /rpc` needs no more, since the request that
+    /// carries it is counted on its own.
     pub fn count_traffic(&self, code: Code, duration: Duration) {
         if let Some(traffic) = &self.0.traffic {
             traffic.ended(self.0.streaming, code, duration);

@@ -84,6 +84,7 @@ pub struct Registry {
     on_lan: ArcSwap<BTreeSet<NodeId>>,
     /// The cluster's policy, for its `providers`.
     policy: ArcSwapOption<Policy>,
+    /// The services that the cluster has known. Calls of one that nobody serves now get UNAVAILABLE, which clients retry.
     remembered: ArcSwap<known::Remembered>,
     /// The calls that wait for a restarting provider.
     waiting_calls: GuardCount,
@@ -139,6 +140,8 @@ impl Registry {
         let mut upkeep = self.upkeep();
         let mut local = process::combine(processes);
         let before = self.local();
+        // A service inside the node accepts only the methods that it lists. A process may have more methods than its descriptors,
+        // so its coverage is wider.
         let own = before.iter().filter(|(_, service)| service.coverage == Coverage::Listed);
         local.extend(own.map(|(name, service)| (name.clone(), service.clone())));
         self.replace_local(local, &mut upkeep);

@@ -1,4 +1,7 @@
 //! Providers that publish a service, but get none of its calls.
+//!
+//! Either the policy excludes them, or they are *outranked*: the calls go to the *winners*, the providers that have registered
+//! the narrowest name. An exact name is narrower than any pattern, and `shop.eu.*` is narrower than `shop.*`.
 
 use super::{
     Registry,

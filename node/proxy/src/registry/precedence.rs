@@ -3,6 +3,9 @@
 //!
 //! Health plays no part. A provider with a pattern may not implement the service at all, so falling back to it would turn a
 //! restart of the real provider into UNIMPLEMENTED.
+//!
+//! A *pattern* such as `shop.*` stands for all services of a package. A record with `Coverage::All` has no schema, and accepts
+//! every method. A namespace is only a prefix, so `shop.Orders` may also be `Orders` in the namespace `shop` (`namespaced`).
 
 use p2p_policy::Policy;
 use p2p_proto::v1::{Coverage, ServiceRecord};
@@ -83,7 +86,8 @@ impl<'a> Precedence<'a> {
         let mut records: Vec<_> = self.candidates(name).filter(|(node, _)| is_permitted(node)).collect();
         let best_rank = records.iter().map(|(_, record)| rank(record)).max();
         // A namespace and a package of one name never share calls. The package wins: its callers could not notice a wrong
-        // provider, while callers in the namespace are refused.
+        // provider, while callers in the namespace are refused. A record claims `name` if it names it, or if it has the best rank
+        // and accepts every method.
         let claims = |record: &ServiceRecord| {
             record.name == name || (Some(rank(record)) == best_rank && record.coverage() == Coverage::All)
         };

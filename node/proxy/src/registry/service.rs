@@ -136,6 +136,7 @@ impl LocalService {
         (!self.schema.encoded().is_empty()).then(|| self.schema.digest())
     }
 
+    /// Whether it gets new calls. An unresponsive service does, as a last resort, even once timeouts have changed its state.
     pub(super) fn is_serving(&self) -> bool {
         self.unresponsive || self.state == ServiceState::Serving
     }
@@ -146,7 +147,8 @@ impl LocalService {
         self.is_serving() || self.state == ServiceState::Draining
     }
 
-    /// The protocol of the processes whose methods it lists, or else that of its first process.
+    /// The protocol to publish. The processes may differ, as during a migration, so it is merged from those that have a schema,
+    /// and that serve if any does. Without such a process, it is the protocol of the first.
     pub(super) fn protocol(&self) -> Protocol {
         let active = self.processes.iter().filter(|process| process.is_serving() == self.is_serving());
         let described = active.map(|process| &process.offer).filter(|offer| !offer.described.is_empty());
@@ -190,6 +192,7 @@ impl LocalService {
             unresponsive: self.unresponsive,
             port_closed: self.closed_ports().next().is_some(),
             coverage: self.coverage.into(),
+            // A process that is registered under another name provides this service through a package pattern.
             pattern: offers()
                 .map(|offer| &offer.name)
                 .find(|name| **name != self.name)

@@ -1,7 +1,8 @@
 //! Routing without a schema: by the name of the service, or by a package pattern.
 //!
-//! The table has one template for each name and pattern. A call gets a copy with its own path, which is never stored, so callers
-//! cannot grow the table or the metrics.
+//! A method is *described* if a provider lists it from its schema. For all other methods, the table has one *template* for each
+//! name and pattern: a `Method` with providers, but a made-up path. A call gets a copy with its own path, which is never stored,
+//! so callers cannot grow the table or the metrics.
 //!
 //! A provider's `Coverage` says which methods it accepts: only the methods that it lists (`Listed`), also methods that nobody
 //! lists (`Unlisted`), or, if it has no schema, all methods (`All`).
@@ -133,7 +134,7 @@ impl Providers<'_> {
         }));
     }
 
-    /// Keeps each node once among the providers of `method`, with the `near` nodes first.
+    /// Keeps each node once among the providers of `method`, with the `near` nodes, those of this node's zone, first.
     fn add_remote_to(&self, method: &mut Method, near: &HashSet<NodeId>) {
         let accepting: Vec<_> = self
             .remote
@@ -207,7 +208,8 @@ impl Table {
                 providers.remote.push(RemoteProvider { coverage, protocol, endpoint: endpoint.clone() });
             }
         }
-        // A process with a schema is in each service that it describes, which comes first, and again in its pattern.
+        // A process with a schema may have been gathered twice: for the service that it describes, and again for its pattern. The
+        // service's entry comes first, and is the one that is kept.
         providers.processes.sort_by_key(|process| &process.offer.instance);
         providers.processes.dedup_by(|one, other| Arc::ptr_eq(&one.endpoint, &other.endpoint));
         providers

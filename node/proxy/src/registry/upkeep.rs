@@ -74,6 +74,7 @@ struct AffectedEntries {
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     pub(super) inputs: Inputs,
+    /// Two copies of the table that take turns: calls read the current copy, while a change is applied to the older one.
     tables: Snapshots<Table>,
     /// The other members that publish each name, unless they are evicted.
     publishers: BTreeMap<ServiceName, BTreeSet<NodeId>>,
@@ -100,10 +101,11 @@ impl Upkeep {
         if are_methods_same && Arc::ptr_eq(&before.local, &self.inputs.local) {
             return;
         }
-        // The older table would keep processes that are gone, and the metrics of methods.
+        // The older copy of the table would keep removed processes and the metrics of removed methods alive, so it is dropped.
         self.tables.release();
         if self.remove_unused(metrics) {
-            // Methods that shared their metrics can now get their own.
+            // Only a limited number of methods have metrics of their own, and the others share theirs. Removed methods have made
+            // room, so all services are built again, which assigns the metrics anew.
             self.rebuild(
                 here,
                 AffectedEntries { names: self.all_names().collect(), ..AffectedEntries::default() },

@@ -76,7 +76,8 @@ pub(super) struct Attempt {
     is_cut_by_server: bool,
     /// Whether its call may wait for a busy instance, whose refusal is then no failure.
     pub(super) has_queue: bool,
-    /// Whether its endpoint is known to be down, so that an ejection would only add an alarm.
+    /// Whether the attempt tries a TCP server whose port was closed, in place of a provider. A failure to connect is then
+    /// expected, and an ejection would only add an alarm.
     tries_closed_port: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure. `None` if
     /// the attempt does not count there.
@@ -234,6 +235,7 @@ impl Attempt {
         }
         if let Some(bytes) = &mut self.response_bytes {
             *bytes += length as u64;
+            // The count starts over, so that a long download keeps renewing the method's mark, which `is_transfer` reads.
             if *bytes >= LARGE_BODY {
                 *bytes = 0;
                 self.method.record_large_response(now());
@@ -253,6 +255,8 @@ impl Attempt {
     /// Records the end of the response.
     pub(super) fn record_trailers(&mut self, trailers: &mut HeaderMap) {
         if self.rules.carries_connections {
+            // The provider marks a TCP connection that its server has ended at once. That is a failure only if this node has seen
+            // the service send bytes, since some servers never send any.
             hang_up::judge(trailers, &self.method);
             if hang_up::has_failed(trailers) {
                 self.code = Some(Code::Unavailable);

@@ -24,8 +24,9 @@ struct Publisher<'a> {
     record: &'a ServiceRecord,
 }
 
-/// Finds the methods under `name` that could reach no instance if the instances `drained` took no calls and the
-/// instances `restored` served. Their calls would wait if their route has a `queue_timeout`, and otherwise fail.
+/// Finds the methods under `name` that could reach no instance if the instances `drained` took no calls. The instances `restored`
+/// count as serving, even if they do not serve now. Calls of the methods found would wait if their route has a `queue_timeout`,
+/// and otherwise fail. The response has the failing methods, and the shortest time for which the others can wait.
 pub(super) fn check(
     router: &Router,
     name: &ServiceName,
@@ -40,6 +41,7 @@ pub(super) fn check(
     let own_records = registry.records();
     let mut response = CheckDrainResponse::default();
 
+    // A node that the policy's `providers` excludes gets no calls, so its instances cannot count as restored.
     let mut restored_instances = Vec::new();
     for publisher in publishers(name, here, &own_records, &view) {
         let exclusion =

@@ -1,4 +1,6 @@
 //! The endpoints that may serve a call, as the balancer sees them.
+//!
+//! A *route* of the policy divides the endpoints into *subsets*, of which one is drawn for each call.
 
 use crate::{
     endpoint::{Endpoint, monotonic_time},
@@ -166,10 +168,13 @@ impl<'a> Endpoints<'a> {
         has_zone: impl FnOnce() -> bool,
     ) -> Option<EndpointIndex> {
         let mut tiers = self.preferred_tiers();
+        // For HTTP, this node's own endpoints rank with those of its zone, or with all if it has no zone: a broken web server
+        // must get no more than its share of the calls.
         if tiers.local > 0 && !method.protocol().rules().prefers_own_host {
             tiers = tiers.without_host(has_zone());
         }
         let state = method.balancer();
+        // A rotation says whose turn it is. Calls that must stay at this node take turns separately from the others.
         let rotation = if self.remote.is_empty() { &state.local_endpoints } else { &state.all_endpoints };
         let picker = Picker {
             method: state,

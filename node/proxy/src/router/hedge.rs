@@ -3,6 +3,9 @@
 //!
 //! An endpoint is *silent* if it does not respond to probes. An attempt there may stay open until its deadline, so no retry would
 //! follow in time. A provider may hedge among its own instances, too, so the entry node *lends* it some of the call's attempts.
+//!
+//! A call is *overdue* once it has waited far longer than recent calls of its method. Until then, a silent process may just be
+//! busy.
 
 use super::{
     endpoints::EndpointIndex,
@@ -102,6 +105,8 @@ impl Call<'_> {
         let is_overdue = self.hedges_silent_server(request)
             && self.method.balancer().is_worth_hedging(call_began.elapsed());
         let mut report = ProgressReport { pending: Vec::new(), is_sent: false, may_be_busy: false };
+        // The data of a TCP connection is not read before a provider has accepted it, so its request alone does not count as
+        // sent.
         let has_sent_no_data = self.movable(request) == Movable::UntilAccepted;
         for attempt in running.all() {
             let connection = attempt.send_state.connection();

@@ -14,7 +14,8 @@ use tonic::{Code, body::Body};
 
 /// The delay after which a provider accepts a retry, in milliseconds. Any other value forbids retries (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
-/// Beside `p2p-lost`: the server itself has closed or reset the call, rather than a node or the network.
+/// Accompanies `p2p-lost`, the header of a call that broke while it was served. It says that the server itself has closed or
+/// reset the call, rather than a node or the network.
 pub(crate) const CUT_BY_SERVER: HeaderName = HeaderName::from_static("p2p-cut");
 /// The longest pushback that is waited for here; a longer pushback is left to the caller.
 const PUSHBACK_MAX: Duration = Duration::from_secs(2);
@@ -27,7 +28,8 @@ pub(crate) struct AttemptError {
     pub(crate) reason: RetryReason,
     /// What the caller gets without a retry: the endpoint's trailers-only response, or this node's fault.
     pub(crate) result: Result<Response<Body>, Fault>,
-    /// Whether the call could wait for this endpoint.
+    /// Whether the endpoint is merely busy, so that the call could wait for it, and how many tickets wait there. `Unavailable`
+    /// for any other failure.
     pub(super) queue_depth: QueueDepth,
 }
 
@@ -45,7 +47,8 @@ impl AttemptError {
         self.queue_depth != QueueDepth::Unavailable
     }
 
-    /// The response that tells an entry node of this refusal, and whether its call can present a ticket.
+    /// The response that tells an entry node of this refusal. Its header `TICKETS` has the number of tickets that wait here,
+    /// which offers the call a ticket, too; or `none` if there is no such offer.
     pub(super) fn into_offer(self) -> Response<Body> {
         let tickets = match self.queue_depth {
             QueueDepth::Tickets(tickets) => tickets.into(),

@@ -1,7 +1,7 @@
 //! Calls that resume a TCP connection. They bypass routes and the balancer, because only one endpoint has the server's socket.
 //!
 //! While a node restarts, the sockets of a TCP connection are *parked*: held open without a call. A later call resumes the
-//! connection.
+//! connection. Its affinity key, `UNBALANCED_KEY`, marks it as a call that names its endpoint, and so never moves to another.
 
 use super::{
     Router,

@@ -287,7 +287,8 @@ impl UnaryCall<'_> {
         headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip,deflate"));
         inherited.write(headers);
         let (response, node) = match target {
-            // Another node is called at the given endpoint, without a plan or the queue.
+            // Another node is called at the given endpoint, even if it is suspect. So the call bypasses the choice of endpoints
+            // and the queue, and `UNBALANCED_KEY` tells the balancer that it has not picked this endpoint.
             Target::Provider(provider) if provider.node != *router.registry.node() => {
                 let route = RouteSettings::of(router, method);
                 let call = Call {

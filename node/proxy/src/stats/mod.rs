@@ -244,7 +244,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Its rows. Unless the slot is among the newest at `now`, their counts also appear in the `earlier_` fields.
+    /// Its rows. Unless the slot is among the `RECENT_SLOTS` at `now`, their counts also appear in the `earlier_` fields. In a
+    /// sum of slots, a count minus its `earlier_` field is then the recent part, which shows whether a problem is over.
     fn into_rows(self, now: MonotonicTime) -> impl Iterator<Item = StatsRow> {
         let is_earlier = self.number + RECENT_SLOTS <= slot_at(now);
         self.table.into_rows().map(move |mut row| {
@@ -264,7 +265,8 @@ fn slot_at(now: MonotonicTime) -> u64 {
 }
 
 impl Window {
-    /// `monotonic_time` as the rows of [`Self::at`] keep it. [`Self::rows`] makes it relative, since nodes share no clock.
+    /// `moment` in milliseconds since the clock's origin, as the rows of [`Self::at`] keep their last success and failure.
+    /// [`Self::rows`] makes these times relative to the present, since nodes share no clock.
     pub fn stamp(moment: MonotonicTime) -> i64 {
         i64::try_from(moment.since(MonotonicTime::at(Duration::ZERO)).as_millis()).unwrap_or(i64::MAX)
     }

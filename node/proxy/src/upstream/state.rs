@@ -29,10 +29,11 @@ pub(super) struct Stored {
     /// By the text of an [`UpstreamId`](super::UpstreamId).
     #[serde(default)]
     pub(super) services: BTreeMap<String, StoredService>,
-    /// The services last listed by the configured processes without a name, by address.
+    /// For each configured process whose entry names no service: the services that the process has last listed, by its address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) listed: BTreeMap<String, Vec<String>>,
-    /// The leases of deploys, from a graceful stop until the next start.
+    /// The leases by which running deploys keep processes drained. They are stored only from a graceful stop until the next
+    /// start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) leases: Vec<StoredLease>,
     /// The descriptor sets of the registrations, each stored once.
@@ -114,12 +115,13 @@ pub(super) struct StoredRegistration {
     encoded: EncodedSettings,
     #[serde(default)]
     pub(super) registered_by: String,
-    /// 0 for a registration without a lease.
+    /// The length of the registration's own lease, at whose end it is removed; 0 if it has none. Unrelated to `Stored::leases`.
     #[serde(default)]
     pub(super) lease_seconds: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     descriptors: String,
-    /// The key in [`Stored::descriptor_sets`] that replaces `descriptors`.
+    /// The key of the registration's descriptor set in [`Stored::descriptor_sets`]. `descriptors` holds the set only in a new
+    /// registration or an older file, until `share_descriptors` moves it there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     descriptor_set: Option<String>,
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -69,11 +69,13 @@ pub(super) fn log(path: &Path) -> io::Result<()> {
 
 /// Whether a Unix socket could be bound at `path`.
 pub(super) fn socket(path: &Path) -> io::Result<()> {
-    // The socket is bound in a private directory, whose path must fit into an address.
+    // The node first binds the socket as `s` in a private directory with a random name of this length, so that path must fit into
+    // an address.
     UnixAddress::from_pathname(path.with_file_name(".01234567/s"))?;
     if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.file_type().is_socket()) {
         return Err(io::Error::other("there is a file that is not a socket"));
     }
+    // Fails if a link on the way to the directory is one that the node would refuse to follow.
     owner::Pinned::new(path)?;
     writable_directory(parent(path))
 }

@@ -3,6 +3,8 @@
 //! A row sums up the calls of one service in one dimension (`by`): the total, an instance, a method or a caller. Its `problem` is
 //! the verdict on those calls, `state` is what the instance's node publishes, and `hangs` says that the instance responds to no
 //! request.
+//!
+//! An instance is *withdrawn* if an operator has drained or disabled it. It then gets no finding of its own.
 
 use super::{
     FindingKind, first_few,

@@ -1,5 +1,8 @@
 //! Callers whom the access rules deny, and listeners that refuse their clients. A denial is reported only if it looks like a
 //! lockout by mistake.
+//!
+//! The `rows` are the statistics of the last minute: for each service, a row per method, instance and caller. Calls that have
+//! reached no instance are in the row of the instance `NOWHERE`. Fewer denials than `CALLS_MIN` prove nothing.
 
 use super::{FindingKind, calls::by_service, quoted};
 use p2p_policy::Policy;
@@ -27,7 +30,7 @@ pub(super) fn of_services(rows: &[StatsRow], admitted: &BTreeSet<String>, policy
         } else {
             rows.iter().filter_map(|row| denied_workload(row, policy)).collect()
         };
-        // Callers can make up names.
+        // Callers can make up names of services, so only a service that has an instance is reported.
         if !of_service.is_empty() && provided.iter().any(|name| name.includes(service)) {
             findings.extend(of_service);
         }
@@ -60,6 +63,7 @@ fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
         return None;
     }
     let workload = row.name.strip_prefix("workload:")?;
+    // The rate limit refuses a call before the rules see it, so a rate-limited call was not admitted either.
     let refused = row.denied.saturating_add(count(row, RATE_LIMITED));
     // An open connection is not among the calls yet, but is a success.
     let is_admitted = row.calls > refused || row.last_success_ms.is_some();

@@ -47,6 +47,7 @@ pub(super) fn all(config: &Config, role: Role, file: Option<&Path>) -> Vec<Findi
     // A node without a configuration file is part of another program.
     if let Some(file) = file {
         findings.extend(check_writable_configuration(file));
+        // The installation: whether the host uses other files than those of its package, or else has an outdated systemd unit.
         findings.extend(super::hidden_package().or_else(super::package::old_unit));
     }
     findings.extend(state_directory(&absolute(&config.state_directory)));

@@ -10,8 +10,9 @@ use p2p_proxy::{
 use p2p_types::{NodeId, ServiceName, unix::unix_now};
 use std::sync::Arc;
 
-/// The members, with their services as routing sees them. An unresponsive service is listed as serving, since it gets calls as a
-/// last resort. A member that has left is listed only with the services that miss it.
+/// The members, with their services as routing sees them. An unresponsive service loses its entry in `service_states`, and so is
+/// listed as serving, since it gets calls as a last resort. A member that has left keeps only the services whose instance is
+/// reported as missing: all if it is expected back, and else those whose last instance it had.
 pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| {
         let mut members = cluster::listed(gossip, expected, view, |_| true);

@@ -109,6 +109,7 @@ async fn examine_host(
     if revocations.is_incomplete() {
         findings.push(lost_revocations());
     }
+    // A leg is the path to one member. It has no `reason` if the member has responded, but is not considered alive.
     let silent = reachability.broken.iter().filter(|leg| !leg.reason.is_empty()).count();
     let reaches_nobody = silent == reachability.called as usize;
     // A node may not have heard of its own eviction, so it also asks whether that is why it reaches nobody.

@@ -60,6 +60,8 @@ fn may_hold_root_key(member: &MemberView) -> bool {
 }
 
 fn is_running_or_restarting(member: &MemberView) -> bool {
-    // A member that has crashed is still `current`, and is listed as having left once it is forgotten.
+    // `current` means that a member's records are of its present start, and that it is not leaving. So a member in an orderly
+    // restart is not `current`. A crashed member still is, and must not count as restarting when it is forgotten, and thus listed
+    // as having left.
     member.may_serve() || (!member.current && member.may_be_restarting(p2p_types::unix::unix_ms()))
 }

@@ -1,4 +1,5 @@
-//! `p2p_findings`: the findings as a metric, so that alerts agree with them.
+//! `p2p_findings`: the findings as a metric, so that alerts agree with them. A *finding* is a present or future problem of the
+//! cluster, which a node derives from the statistics of all members.
 
 use super::Statistics;
 use crate::{diagnose::cluster::FindingKind, local_node::LocalNode};

@@ -2,6 +2,9 @@
 //!
 //! Each method for the cluster asks the members through its counterpart for one node: `GetNodeStats`, `CountNodeUnserved` or
 //! `TapNode`. A tap shows calls as they happen; an *unserved* call has found no instance.
+//!
+//! Only a *root coordinator* may tap the cluster: one that the root has certified. A coordinator that has joined is not trusted
+//! to act for an admin.
 
 mod gauge;
 mod listeners;

@@ -1,4 +1,7 @@
 //! Gathers the statistics and findings of all members.
+//!
+//! A *finding* is a problem that is reported to the operator. A *round* asks each running member once. A member also reports the
+//! services to which its rules have *admitted* a call, so that none of them is reported as denying all its callers.
 
 use super::{LocalListeners, failure_reason};
 use crate::{
@@ -160,6 +163,7 @@ impl Statistics {
         }
         reported.retain(|finding| running.contains(finding.subject.as_str()));
         let now = unix_now();
+        // If this node is cut off, nothing is reported about services, which the other members may still reach.
         let findings =
             match findings::of_cut_off_node(self.local.id.as_str(), &nodes, &missing, &reported, now) {
                 Some(findings) => findings,

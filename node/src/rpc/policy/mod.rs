@@ -75,8 +75,14 @@ impl Policies {
         info(revision, counts)
     }
 
-    /// Has `change` signed, waits for the members, and reads it back. The response names the members that lack the new version,
-    /// or have not opened its listeners.
+    /// Applies `change`:
+    ///
+    /// 1. Has a coordinator sign it.
+    /// 2. Waits for the members to enforce it.
+    /// 3. Fails if a concurrent change has replaced it meanwhile.
+    /// 4. Checks that the members have opened its new listeners.
+    ///
+    /// The response names the members that lack the new version, or have not opened its listeners.
     async fn apply(&self, change: ApplyPolicyRequest, actor: String) -> Result<PolicyInfo, Status> {
         let started = Instant::now();
         let before = self.auth.cluster_policy().policy().cloned();
@@ -140,7 +146,9 @@ impl Policies {
 impl PolicyService for Policies {
     async fn get_policy(&self, request: Request<GetPolicyRequest>) -> Result<Response<PolicyInfo>, Status> {
         let stored = self.local.gossip.policy().borrow().versions.clone();
+        // A discarded version has lost to a concurrent one, as after a partition. Nobody enforces it, so nobody is waited for.
         let revision = if request.get_ref().discarded { stored.discarded } else { stored.current };
+        // Why this node refuses calls of user services for lack of the policy; empty if it does not.
         let closed = self.store.enforcement_status().borrow().closed.clone().unwrap_or_default();
         let info = match revision {
             Some(revision) if request.get_ref().discarded => {
@@ -249,7 +257,7 @@ fn timestamp(unix_ms: u64) -> Option<Timestamp> {
     Some((UNIX_EPOCH + Duration::from_millis(unix_ms)).into())
 }
 
-/// Adds `revision` to the `counts` of its members.
+/// Describes `revision`. `counts` supplies the other fields, which say how many members enforce it.
 fn info(revision: &Revision, counts: PolicyInfo) -> PolicyInfo {
     PolicyInfo {
         version: revision.content.version,

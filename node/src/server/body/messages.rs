@@ -48,6 +48,8 @@ impl PartialMessage {
     /// Adds a `part` that has passed `boundary`. Releases the message if it is complete, too large, or beyond the budget.
     fn push(&mut self, part: Bytes, boundary: &Boundary) {
         self.is_released = !boundary.is_within_message();
+        // Once the prefix has shown the length of an incomplete message, the budget is asked for all of it. Without that charge,
+        // the message is not buffered, and its parts pass as they arrive.
         if self.charge.is_none()
             && let Some(missing) = boundary.missing()
         {
@@ -83,7 +85,8 @@ impl WholeMessages {
         Body::new(Self { inner, boundary: Boundary::default(), unread: Bytes::new(), partial: None })
     }
 
-    /// Consumes some unread data, and returns it unless it is buffered.
+    /// Consumes some unread data, and returns it unless it is buffered. Whole messages pass at once, and an incomplete one starts
+    /// `partial`. The rest of a message that was released early finds no `partial`, and passes, too.
     fn advance(&mut self) -> Option<Bytes> {
         if !self.boundary.is_within_message() {
             match whole_length(&self.unread) {

@@ -24,8 +24,9 @@ pub(super) enum UnknownClient {
     Lookup(#[from] io::Error),
 }
 
-/// The bridge of `peer`, which has connected to the address `local` of `listener`. `None` for a client on this host, and for
-/// a client behind the interface of a listener with `workload`.
+/// The bridge of `peer`, which has connected to the address `local` of `listener`. `None` for a client on this host, whose Unix
+/// user identifies it. Also `None` for a client behind the interface of a listener with `workload`: that key names the workload
+/// of all callers, so no bridge has to identify them.
 pub(super) fn bridge_of(
     listener: &Listener,
     local: IpAddr,

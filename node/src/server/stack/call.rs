@@ -103,8 +103,9 @@ impl Adapter {
     }
 }
 
-/// Prepares the provider's `response` for the caller. An endless HTTP response needs a connection's slot, which a limit may
-/// refuse, and a gRPC client gets only whole messages.
+/// Prepares the provider's `response` for the caller. An endless HTTP response, a WebSocket or an event stream, is counted
+/// against the limit on connections instead of that on calls, so a WebSocket may be refused here. A gRPC client gets only whole
+/// messages.
 pub(super) fn admit_response(
     exchange: &mut Exchange<'_>,
     method: &Method,

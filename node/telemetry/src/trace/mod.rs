@@ -78,10 +78,11 @@ impl Tracer {
         let Some(settings) = settings else { return Self(None) };
         let resource = Resource::builder_empty().with_attributes(resource(&settings, node)).build();
         let sampler = settings.sampler;
+        // OpenTelemetry's exporter reports problems only in its own log, which `reporter` captures through `subscriber`.
         let reporter = Reporter::default();
         let subscriber = reporter.subscriber();
         let scoped = subscriber.clone();
-        // Certificates are read from the disk.
+        // Building the collector's client reads certificates from the disk, so it runs on a blocking thread.
         let build = move || {
             tracing::dispatcher::with_default(&scoped, || {
                 collector::Collector::new(Arc::new(settings), resource)

@@ -1,5 +1,5 @@
-//! What became of a batch. OpenTelemetry's exporter reports rejected spans and the cause of a failure only in its own log, so
-//! that log is read here instead of being printed: it would warn of every batch, and its debug lines contain headers.
+//! What became of a batch of spans. OpenTelemetry's exporter reports rejected spans and the cause of a failure only in its own
+//! log, so that log is read here instead of being printed: it would warn of every batch, and its debug lines contain headers.
 
 use p2p_types::lock;
 use std::{
@@ -49,7 +49,8 @@ impl<S: Subscriber> Layer<S> for Reporter {
         let name = event.metadata().name();
         report.refused |= name == "Export.Failed.NonRetryable";
         // These events have the cause, or the number of rejected spans, in their fields. For another warning, the name serves as
-        // the cause unless a field replaces it.
+        // the cause unless a field replaces it. The `Export.` warnings say only that the exporter has given up, and must not
+        // replace the cause.
         if name == "HttpClient.NetworkError" || name.ends_with(".PartialSuccess") {
             event.record(&mut *report);
         } else if *event.metadata().level() == Level::WARN && !name.starts_with("Export.") {

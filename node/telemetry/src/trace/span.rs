@@ -161,7 +161,8 @@ impl Span {
         if let Some(status) = headers.get(Status::GRPC_STATUS).filter(|_| !self.has_outcome)
             && let Some(outcome) = call_outcome(headers)
         {
-            // An attempt does not know the caller's timeout. The server span above it does.
+            // A timeout counts as cancelled if the caller's deadline was very short. The span of an attempt does not know that
+            // deadline, so the elapsed time stands in for it. Nor is the call taken for a stream (`false`).
             let outcome = outcome.with_timeout(Some(self.started.elapsed()), false);
             self.finish(Code::from_bytes(status.as_bytes()), outcome);
         }

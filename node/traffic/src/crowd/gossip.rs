@@ -79,6 +79,7 @@ impl Crowd {
             let mut other = detector(life);
             other.announce(now, first.life.clone());
             let (_, packet) = other.next_packet().context("no announcement")?;
+            // `true`: the seed has the records of every member, and so applies the announcement at once.
             seed.receive(now, unix_ms(), &life.node, &packet, |_| true)?;
             while seed.next_packet().is_some() {}
         }
@@ -187,6 +188,8 @@ pub(crate) async fn serve_stream(
     loop {
         let message = next(&mut frames).await?;
         let crowd = crowd.borrow();
+        // This detector only responds to probes. It claims to have no member's records (`false`), and so applies no gossip about
+        // other members.
         if let Some(Kind::Membership(packet)) = &message {
             detector
                 .receive(MonotonicTime::at(started_at.elapsed()), unix_ms(), &node.node, packet, |_| false)

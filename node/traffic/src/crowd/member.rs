@@ -26,6 +26,7 @@ const METHODS: [&str; 5] = ["Create", "Get", "List", "Update", "Delete"];
 const CALLED_SERVICE: &str = "bench.Echo";
 /// One in this many members also provides [`CALLED_SERVICE`], with the label `release: green`.
 const CALLED_SERVICE_SPACING: usize = 5;
+/// The features that the member announces, as a real node does.
 const FEATURES: [&str; 2] = ["policy-0.11", "relay"];
 
 pub(crate) struct Member {
@@ -58,6 +59,7 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 impl Member {
+    /// Creates the member with this `number`, which also spreads the members evenly over 3 zones, 40 racks and the services.
     pub(crate) fn new(
         number: usize,
         address: SocketAddr,
@@ -135,6 +137,7 @@ impl Member {
 
     /// The entry that announces the member's current records in a digest.
     pub(crate) fn version(&self) -> DigestEntry {
+        // Gossip identifies a state by the first 16 bytes of its manifest's hash.
         let hash = Bytes::copy_from_slice(&sha256(&self.state.manifest)[..16]);
         DigestEntry {
             owner: self.life.node.to_string(),

@@ -1,4 +1,4 @@
-//! The reasons why requests fail, and the single table of what each means in both protocols.
+//! The reasons why requests fail, and the single table of what each means in gRPC and in HTTP.
 
 use http::StatusCode;
 use tonic::Code;
@@ -6,7 +6,7 @@ use tonic::Code;
 /// Who is at fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultSource {
-    /// The caller: retrying the same call is pointless.
+    /// The caller. Retrying the same call is pointless, unless the row's `retry` says otherwise, as for a rate limit.
     Caller,
     /// This node.
     Us,
@@ -82,7 +82,7 @@ pub enum Reason {
     Internal,
 }
 
-/// What a reason means in both protocols.
+/// What a reason means in gRPC and in HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReasonRow {
     /// Upper-case reason in `google.rpc.ErrorInfo` and in HTTP problem documents.

@@ -1,7 +1,7 @@
 //! Backpressure for HTTP/1, which has no windows.
 //!
-//! hyper goes on polling a body while its socket is full, until it has buffered 64 KiB more. The budget cannot see that data, so a
-//! body waits for its socket instead.
+//! hyper goes on polling a body while its socket is full, until it has buffered 64 KiB more. The `Budget`, which counts all data
+//! that the node buffers, cannot see that data. So a body waits for its socket instead.
 
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};

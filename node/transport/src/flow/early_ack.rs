@@ -43,6 +43,7 @@ impl EarlyAck {
     pub(super) fn receive(&mut self, bytes: &[u8], meter: &mut Meter) {
         self.input.extend_from_slice(bytes);
         while self.is_active() {
+            // Our ACK may go only between two frames, and not within a block of headers (RFC 9113 § 4.3).
             if self.state == AckState::OwnAckDue && meter.admits_any_frame() {
                 self.output.extend_from_slice(&SETTINGS_ACK);
                 self.state = AckState::AwaitingPeerAck;
@@ -82,7 +83,8 @@ impl EarlyAck {
         length > 0
     }
 
-    /// What h2 reads if a window is announced after the bytes `before`, and the bytes `after` arrive in pieces of length `piece`.
+    /// For tests: what h2 reads if a window is announced after the bytes `before`, and the bytes `after` arrive in pieces of
+    /// length `piece`.
     pub(super) fn replay(before: &[u8], after: &[u8], piece: usize) -> Vec<u8> {
         let mut meter = Meter::default();
         let mut early_ack = Self::default();

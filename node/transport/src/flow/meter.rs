@@ -1,5 +1,9 @@
 //! Measures what arrives on a connection, by the heads of its frames (RFC 9113 § 4.1). h2 reports data only when a stream's
 //! reader polls for it.
+//!
+//! Data that waits for its reader takes memory, so it is *charged* to the *budget* that all connections share. The meter notes
+//! which streams have received data, and the connection's task charges them. A piece of data *costs* its length, but at least
+//! `PART_MIN`, which covers what is needed to store it.
 
 use super::{PART_MIN, Shared, early_ack::EarlyAck};
 use crate::{
@@ -174,7 +178,8 @@ impl Meter {
     }
 }
 
-/// The two stages that the bytes of a connection pass on their way to h2.
+/// The two stages that the bytes of a connection pass on their way to h2. The meter only watches. After a larger window was
+/// announced, `early_ack` inserts a SETTINGS ACK and hides the peer's own, so that h2 applies the window at once.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) meter: Meter,

@@ -188,10 +188,12 @@ pub struct FlowControl {
     shared: Arc<Shared>,
     started_at: Instant,
     estimator: WindowEstimator,
-    /// For a client, the largest estimate so far. .NET keeps sending what a window has once allowed, so h2 would reset its stream.
+    /// The largest estimate so far, if the other side is a client of this node. Such a window does not shrink with the estimate:
+    /// .NET keeps sending what a window has once allowed, so h2 would reset its stream.
     peak_window: Option<u32>,
     is_between_nodes: bool,
-    /// Set between nodes, after the first round trip.
+    /// Yields the *queue's limit*, which lowers the window on a slow link, so that a download does not queue up ahead of all
+    /// other streams. Set between nodes, after the first round trip.
     queue: Option<Box<QueueSampler>>,
     stream_window: u32,
     connection_window: u32,

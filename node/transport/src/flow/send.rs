@@ -108,7 +108,8 @@ impl BodySender {
                 self.blocked_charge = None;
                 return Poll::Ready(Ok(capacity.min(length)));
             }
-            // Charges the frame that waits here, up to `BULK`, but at least the `SEND_BUFFER` that h2 may hold.
+            // Waiting data counts against the memory budget of all connections, whose windows shrink as it fills. The charge is
+            // the waiting frame, up to `BULK` (one step of a large transfer), but at least the `SEND_BUFFER` that h2 may hold.
             self.blocked_charge
                 .get_or_insert_with(|| Budget::global().charge(self.frame_length.clamp(SEND_BUFFER, BULK)));
             ready!(self.stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;

@@ -113,7 +113,7 @@ pub(super) enum BodyCheck {
     Harmless,
 }
 
-/// Recognizes `GET TARGET` and `VERB TARGET HTTP/…`, by the most lenient notion of a space.
+/// Recognizes `GET TARGET` (a request of HTTP/0.9) and `VERB TARGET HTTP/…`, by the most lenient notion of a space.
 #[derive(Debug, Default)]
 struct FirstLine {
     length: usize,
@@ -180,7 +180,8 @@ impl FirstLine {
     }
 }
 
-/// The verdict on a whole `body` that arrives in pieces of this length.
+/// The verdict on a whole `body` that arrives in pieces of this length. The fuzz target checks with it that the verdict does not
+/// depend on the pieces.
 pub(super) fn check_in_pieces(body: &[u8], piece: usize) -> BodyCheck {
     let mut line = FirstLine::default();
     let last = body.len().div_ceil(piece);

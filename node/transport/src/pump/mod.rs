@@ -280,7 +280,8 @@ impl Pump {
         }
     }
 
-    /// Whether a provider has finished, and waits only for the caller's close.
+    /// Whether a provider has finished both directions, and waits only for the caller's close. `tcp::pump` limits that wait, and
+    /// then takes the close as given.
     pub fn awaits_only_close(&self) -> bool {
         self.side == Side::Provider
             && self.mode != Mode::Resume
@@ -335,7 +336,7 @@ impl Pump {
         }
     }
 
-    /// Gives the connection up, unless it has ended already.
+    /// Gives the connection up, unless it has ended already. A caller ends at once; a provider ends once it has sent its close.
     pub fn break_off(&mut self) {
         self.is_broken = true;
         if self.side == Side::Caller {

@@ -53,7 +53,9 @@ impl<R: AsyncRead + Send + Unpin + 'static> CallerEnd<R> {
         (end, request)
     }
 
-    /// Starts to send what `reader` yields, once a provider has accepted the call.
+    /// Starts to send what `reader` yields, once a provider has accepted the call. In `Mode::Plain`, the request closes after the
+    /// reader's end. In `Mode::Abort`, which is for sockets, it stays open, so that it can still report that the socket has
+    /// failed.
     fn start_sending(&self, mode: Mode, reader: R) {
         self.driver.link.change(|state| {
             state.pump = Pump::new(Side::Caller, mode);

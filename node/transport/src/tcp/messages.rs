@@ -25,7 +25,8 @@ pub(crate) const MESSAGE_MAX: usize = BULK;
 /// The empty message, which ends one direction.
 pub(crate) const EMPTY: &[u8] = &[0; PREFIX];
 
-/// The message with which an end detaches. No message of gRPC has its flag.
+/// The message with which an end *detaches*: it has stopped reading its socket, so that the connection can go on in another call.
+/// No message of gRPC has its flag.
 const MARKER: &[u8] = &[0x80, 0, 0, 0, 0];
 
 thread_local! {
@@ -40,6 +41,8 @@ pub(super) fn poll_read_message(
 ) -> Poll<io::Result<Bytes>> {
     // A message may have to wait for a stalled reader, so it shrinks with the windows.
     let size_limit = (Budget::global().window_limit() as usize / 2).clamp(SEND_BUFFER, MESSAGE_MAX);
+    // The buffer begins `SKEW` bytes into its allocation, because copies from the start of a page are slow on some processors. A
+    // spare buffer from before a change of the limit is dropped.
     let spare = SPARE.take().filter(|spare| spare.capacity() == size_limit - SKEW);
     let mut message = spare.unwrap_or_else(|| skew::buffer(size_limit - SKEW));
     message.clear();

@@ -16,6 +16,7 @@ pub fn owner(peer: SocketAddr, local: SocketAddr) -> io::Result<Option<u32>> {
     const INODE: usize = 68;
 
     let Some(message) = super::diag::lookup(peer, local)? else {
+        // A kernel that cannot report TCP sockets at all also finds none, which must be an error.
         return super::diag::check_support().map(|()| None);
     };
     let u32_at = |at: usize| Some(u32::from_ne_bytes(*message.get(at..)?.first_chunk()?));

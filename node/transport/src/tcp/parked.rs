@@ -182,6 +182,7 @@ impl Parked {
     pub(super) fn of(socket: &Socket, link: &Link<Socket>) -> io::Result<Self> {
         let socket = socket.duplicate()?;
         Ok(link.change(|state| {
+            // The tail moves to the parked socket, which charges it to the memory budget itself.
             state.charge.set(0);
             Self::new(socket, state.pump.progress(), state.pump.take_tail())
         }))
@@ -231,6 +232,8 @@ impl Detachable {
     }
 
     /// Lets this end detach: when the other end does, or when its writes stall while `is_hop_leaving` returns true.
+    /// That function says whether a node that carries the call is about to detach it. Stalled writes may hide the other end's
+    /// signal, so this end cannot wait for it.
     pub fn allow(&self, is_hop_leaving: impl Fn() -> bool + Send + 'static) {
         self.change(|state| {
             state.pump.allow_detaching();

@@ -2,6 +2,10 @@
 //!
 //! To survive a node's restart, an end can *detach* from its call. Its socket is then *parked* under an id, which the trailers
 //! name, until a later call *claims* it.
+//!
+//! The response's body reads the socket, and a `Driver` writes the request to it. They share a `Link`, which holds the `Pump`:
+//! the state of this end. A new call starts in `Mode::Abort`, in which the caller can report that its client's socket has failed.
+//! `Mode::Resume` adds that the call can detach.
 
 use super::{
     Socket,

@@ -133,7 +133,8 @@ impl WindowEstimator {
         took
     }
 
-    /// A short round trip refutes the guess that the link is long, and a long round trip under load supports it.
+    /// A short round trip refutes the guess that the link is long, and a long round trip under load supports it. The link
+    /// counts as loaded if at least a quarter of the window was `received` during the round trip.
     fn update_guess(&mut self, took: Duration, received: u64) {
         let is_long = took >= LONG_LINK;
         let is_loaded = received >= u64::from(self.window / 4);
@@ -160,8 +161,8 @@ fn window_for(received: u64, took: Duration, shortest_round_trip: Duration) -> u
 
 /// The largest window that any stream may have while `buffered` bytes of the `budget` are in use. Always a power of two.
 ///
-/// Grown windows share the first half of the budget. In the second, a stream gets a 512th of what is left, so that thousands
-/// of them fit.
+/// Windows above `WINDOW_BASE` share the first half of the budget: each may take a third of what is left of that half, which
+/// leaves room for the next. In the second half, a stream gets a 512th of what is left, so that thousands of them fit.
 pub fn window_limit(budget: usize, buffered: usize) -> u32 {
     let free = budget.saturating_sub(buffered);
     let grown_limit = free.saturating_sub(budget / 2) / 3;
@@ -169,8 +170,9 @@ pub fn window_limit(budget: usize, buffered: usize) -> u32 {
     1 << grown_limit.max(base_limit).clamp(WINDOW_MIN as usize, WINDOW_MAX as usize).ilog2()
 }
 
-/// How much a connection whose streams have this `window` may have on its way. The buffered data of stalled streams comes on top,
-/// so that they block no other stream.
+/// How much a connection whose streams have this `window` may have on its way: the windows of 16 streams, within
+/// `WINDOW_BASE` and `WINDOW_LONG_LINK`, but at least of two, so that one stream cannot take all. The buffered data of stalled
+/// streams comes on top, so that they block no other stream.
 pub fn connection_window(window: u32) -> u32 {
     (16 * window).clamp(WINDOW_BASE, WINDOW_LONG_LINK).max(2 * window)
 }

@@ -90,6 +90,7 @@ impl QueueLimit {
         let now = now();
         let previous = self.last_bulk_at.replace(now);
         let is_soon = previous.is_some_and(|previous| now.since(previous) < BULK_PERIOD);
+        // Twice the amount is reached only by a write that is bulk by itself, however long ago the last one was.
         if is_soon || self.sent >= 2 * BULK_BYTES {
             self.state = LimitState::Unlimited(Duration::ZERO);
             self.samples_to_skip = SAMPLES_SPOILED_BY_BULK;
@@ -124,10 +125,12 @@ impl QueueLimit {
         let is_probe = matches!(self.state, LimitState::Probing(_));
         self.unloaded_round_trip =
             if is_probe { sample.took } else { self.unloaded_round_trip.min(sample.took) };
-        // A receiver returns window in steps, so less would not fill the link.
+        // The acceptable time of a ping. A receiver returns window in steps, so a window for fewer than three round trips would
+        // not fill the link. `fitting` is the window at which this ping would have taken that time.
         let delay = DELAY_MIN.max(3 * self.unloaded_round_trip);
         let fitting = sample.window_for(delay);
-        // Unless much data has arrived meanwhile, the window does not explain the time of the ping.
+        // Unless a quarter of the window (or of `WINDOW_BASE`, if less) has arrived meanwhile, the window does not explain the
+        // time of the ping. A ping is slow only if it exceeds the acceptable time by more than a quarter.
         let is_loaded = sample.received >= u64::from(sample.window.min(WINDOW_BASE) / 4);
         let is_slow = is_loaded && sample.took > delay + delay / 4;
         self.state = match self.state {

@@ -1,7 +1,8 @@
 //! `tracing`'s macros with the target `p2p_node::MODULE`, whichever crate the module is in.
 //!
 //! Operators filter by target (`log_level: p2p_node::gossip=debug`) and search for it in JSON logs, so it must not follow the
-//! layout of the workspace. The layers have no dependency on `tracing`, so they cannot log under another target by mistake.
+//! layout of the workspace. The node's library crates use these macros and have no dependency on `tracing`, so they cannot log
+//! under another target by mistake.
 
 mod levels;
 mod throttle;

@@ -137,6 +137,7 @@ impl Draft {
             caller.clone()
         };
         let decision = decide(&self.policy, &sample_caller, &path);
+        // A listener has no TLS, so no caller can present a certificate there.
         let can_use_listener = match caller {
             Allow::Admin | Allow::Node | Allow::Certificate(_) => false,
             Allow::Anonymous | Allow::User(_) => true,
@@ -152,6 +153,7 @@ impl Draft {
             caller: caller.clone(),
             rule: if decision.is_by_rule() { self.policy.access.find(&path) } else { None },
             is_audited: decision.audited,
+            // At a listener for TCP or HTTP, only a rule admits a caller. At a listener for gRPC, a default does, too.
             at_listener: can_use_listener
                 && (decision.without_defaults().allowed || methods.protocol == Some(Protocol::Grpc)),
             is_coordinators_only,

@@ -14,8 +14,8 @@ use anyhow::{Result, ensure};
 use p2p_policy::{Allow, Policy, as_caller};
 use p2p_types::{advice::quoted, scope::MethodGlob};
 
-/// Whether a narrower rule is not meant to restrict its methods: it only adds callers to the `service_callers`, or it lists
-/// `others:default`, `authenticated` or `anonymous`.
+/// Whether a narrower rule is not meant to restrict its methods: it lists all `service_callers`, those of the service's own rule,
+/// and more, or it lists `others:default`, `authenticated` or `anonymous`.
 fn is_unrestricted(narrower_callers: &[Allow], service_callers: &[Allow]) -> bool {
     let adds_callers = !service_callers.is_empty()
         && service_callers.iter().all(|caller| narrower_callers.contains(caller))
@@ -42,6 +42,8 @@ impl Draft {
         let before = self.policy.clone();
         let named = &methods.glob;
         let service_callers = before.access.covering(named).map_or(&[][..], |rule| &rule.allow);
+        // Visits each rule that decides some of `named`, with its callers and the globs that it decides. The rule of `named`
+        // itself always gets the caller, and a narrower rule only if it is not meant to restrict.
         self.update_rules(named, |allow, decided_globs| {
             if allow.contains(caller) {
                 return;
@@ -108,6 +110,7 @@ impl Draft {
     /// Checks that the edit admits `caller` to `methods`, and changes nothing for unrelated callers. A rule also binds other
     /// spellings of its methods, so the edit may miss its aim or affect other callers.
     fn verify(&self, before: &Policy, methods: &Methods, caller: &Allow) -> Result<()> {
+        // The tested callers are made up, and so is the id of their cluster.
         let cluster = "cluster".parse().expect("a valid id");
         let named = methods.glob.to_string().to_ascii_lowercase();
         let service = named.split(['/', '*']).next().unwrap_or_default();

@@ -28,7 +28,7 @@ impl Quotes {
     }
 }
 
-/// `value` without keys and passwords, for output.
+/// `value` for output, with secrets such as passwords, API keys and tokens masked in all its strings.
 pub fn redacted(value: &Value) -> Value {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),

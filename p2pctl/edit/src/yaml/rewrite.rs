@@ -2,6 +2,8 @@
 //!
 //! A change to an anchored value changes its aliases, too. The next pass then finds that those aliases have the wrong value, and
 //! replaces each with its intended value.
+//!
+//! Only the text is edited, by *splices*: each replaces one range of it. A *part* is an item of a list or a field of a mapping.
 
 use super::{
     EditError, as_block,
@@ -36,6 +38,7 @@ pub(crate) fn rewrite(text: &str, key: &str, value: Value) -> Result<String, Edi
         let parse = |edited: String| Some((mapping(&edited).ok()?, edited));
         let candidates = candidate_texts(&text, key, current.get(key), value)?;
         (current, text) = candidates.into_iter().find_map(parse).ok_or(EditError::Form)?;
+        // A collection with a single entry becomes a block, so that later entries get a line each.
         text = as_block(&text, key, value).unwrap_or(text);
     }
     Err(EditError::Form)
@@ -51,7 +54,8 @@ pub(crate) fn without(text: &str, key: &str) -> Result<String, EditError> {
     edited.find(|edited| mapping(edited).is_ok_and(|read| read == intended)).ok_or(EditError::Form)
 }
 
-/// The texts that may have `new` at `key`, the best one first.
+/// The texts that may have `new` at `key`, the best one first: an edit of only the parts that differ, and then a replacement
+/// of the whole value. A missing key is inserted.
 fn candidate_texts(
     text: &str,
     key: &str,

@@ -119,6 +119,7 @@ async fn expiring_join_tokens(
 ) -> Result<Vec<Finding>, CallError> {
     match entry.list_join_tokens().await {
         Ok(tokens) => Ok(join_tokens::expiring(&tokens, within, now)),
+        // The detail `coordinators` marks the refusal of a node that is no coordinator, and refers the caller to those.
         Err(error) if error.kind() == ErrorKind::Denied || error.detail("coordinators").is_some() => {
             Ok(Vec::new())
         }

@@ -212,7 +212,8 @@ fn is_same_finding(a: &Finding, b: &Finding) -> bool {
 }
 
 /// Merges the findings about a node that does not respond, which several checks notice. The first finding stays, and gains the
-/// other nodes' reports on the node's port.
+/// reports of other nodes that cannot reach the node (`unreachable_leg`), unless it already says that a coordinator cannot
+/// connect to it (`node_unreachable`).
 fn merge_findings_of_silent_nodes(findings: Vec<Finding>, examined: &[String]) -> Vec<Finding> {
     let is_about_silence = |finding: &Finding| {
         ["node_down", "node_unreachable", "unreachable_leg", "not_examined"].contains(&finding.check.as_str())

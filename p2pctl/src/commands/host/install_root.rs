@@ -118,7 +118,8 @@ pub(crate) fn preflight_of(
     let mut verdict = preflight::check(&config, previous.as_ref(), CheckContext::Unit);
     let denied = super::diagnosis::denied_files(&config);
     verdict.prevents_start |= !denied.is_empty();
-    // `previous` is given for an edit, which such a file only warns about. For a validation, it is an error.
+    // The `denied` files are those that root can open, but the node's user cannot. They are warnings for an edit, which is when
+    // `previous` is given, and errors for a validation.
     if previous.is_some() {
         verdict.warnings.extend(denied);
     } else {

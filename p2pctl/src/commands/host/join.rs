@@ -276,6 +276,7 @@ fn warn_unchecked(identity: &NodeIdentity, reason: &str, setup: &Setup<'_>) {
 fn how_to_replace(files: &IdentityFiles, install_root: &InstallRoot) -> String {
     // The CA's certificate is removed, too, because the host may have missed a rotation of the root.
     let mut old = vec![files.cert.clone(), files.key.clone(), files.ca_cert.clone()];
+    // Only a coordinator that has joined has an issuer's certificate, and its CA key is its own. Any other CA key is the root's.
     if files.issuer_cert().exists() {
         old.extend([files.ca_key.clone(), files.issuer_cert()]);
     } else if files.ca_key.exists() {

@@ -1,4 +1,6 @@
 //! The steps that `init` and `join` share, before and after the certificate.
+//!
+//! The *install root* is the file system that is set up: that of this host, or of another, such as an image.
 
 use super::{
     HostOptions, certificates,
@@ -177,6 +179,7 @@ impl<'a> Setup<'a> {
             service::enable(&self.install_root).await?;
         }
         self.steps.record_change_if("unit", !enabled, format!("{UNIT}: enabled"))?;
+        // systemd runs only once this file system is booted, so the unit can be enabled, but not started.
         if self.manager == ServiceManager::SystemdLater {
             return Ok(NodeProcess::find(&self.install_root)?.is_some());
         }

@@ -94,7 +94,8 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
     // The loop goes backwards, so that a removal leaves the remaining indices valid.
     for (index, listener) in listeners.iter().enumerate().rev() {
         if args.selects(listener) {
-            // Called for its check alone: it fails if the listener comes from a drop-in, which is not edited.
+            // Drop-in files are not edited, and would keep the listener open. So `item_mut`, called for its check alone, fails if
+            // the listener comes from a drop-in, and `check_unshared` fails if a drop-in has it, too.
             edit.item_mut(index)?;
             edit.check_unshared(listener.listen)?;
             edit.items.remove(index);

@@ -69,6 +69,8 @@ pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) 
     let (document, parsed) = read(path)?;
     let (refusal, warnings) = match check_at_cluster(&document, session, output).await {
         Some(checked) => (checked.refusal, checked.warnings),
+        // Without a coordinator, the current policy is unknown. So every pair of workloads that share a Unix user counts as new,
+        // and is refused.
         None => (parsed.new_shared_users(&Policy::default()).join("\n"), offline_warnings(&parsed)),
     };
     if !refusal.is_empty() {

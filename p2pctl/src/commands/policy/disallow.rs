@@ -155,6 +155,7 @@ fn cause(admission: &Admission<'_>, methods: &MethodGlob, default: DefaultAccess
                     default deny"
                 .to_owned();
         }
+        // An unset default is enough to close out a workload. It still admits admins, coordinators and tokens.
         let stricter_default = if admission.caller.workload().is_some() { "unset" } else { "deny" };
         return format!(
             "since the default is allow (though not at a TCP or HTTP listener); to close that: p2pctl policy default {stricter_default}"

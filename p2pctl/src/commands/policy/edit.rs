@@ -148,6 +148,7 @@ impl EditOptions {
             let request = ApplyPolicyRequest { base_version: before.version, document, rollback: false };
             let after = match with_progress(WAITING, coordinator.apply_policy(request)).await {
                 Ok(after) => after,
+                // An error that is not marked as a conflict counts as one, too, if the policy has another version by now.
                 Err(error) if error.is_conflict() || read().await?.version != before.version => continue,
                 Err(error) => return Err(session.call_failure(&error)),
             };

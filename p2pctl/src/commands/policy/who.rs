@@ -106,6 +106,8 @@ fn rows_of(draft: &Draft, part: &Methods, workload: Option<&NodeId>) -> Vec<Acce
     let narrower = draft.parts_of(part);
     let mut rows = Vec::new();
     for admission in admissions {
+        // A narrower part is an exception to this row if it refuses the caller, or admits only coordinators where the row admits
+        // all nodes.
         let is_closed = |part: &&Methods| match draft.admission(part, &admission.caller) {
             Some(narrower_admission) => {
                 narrower_admission.is_coordinators_only && !admission.is_coordinators_only
@@ -187,6 +189,7 @@ fn origin(policy: &Policy, admission: &Admission<'_>) -> String {
 /// A workload calls from its nodes: as its user or through its bridge, or without either through listeners that name it.
 fn origin_of_workload(workload: &Workload, admission: &Admission<'_>) -> String {
     let nodes = comma_separated(&workload.nodes);
+    // A TCP or HTTP listener admits only callers that a rule names, so the default admits a workload only by gRPC.
     let limit = if admission.at_listener { "" } else { ", by gRPC only" };
     let mut origins = Vec::new();
     if !workload.user.is_empty() {

@@ -304,6 +304,7 @@ fn circuits(service: &ServiceInfo) -> String {
         let circuit = match provider.circuit() {
             CircuitState::Unspecified => return None,
             _ if !provider.condition.is_empty() => provider.condition.clone(),
+            // The connected node's circuit is closed, so it is the provider's own node that has ejected the instance.
             CircuitState::Closed if !provider.ejection.is_empty() => "ejected there".to_owned(),
             CircuitState::Closed => "closed".to_owned(),
             CircuitState::Open => format!("open {}s", provider.circuit_open_seconds),
@@ -331,7 +332,7 @@ fn labels(service: &ServiceInfo) -> String {
     entries.collect::<Vec<_>>().join(", ")
 }
 
-/// The kind of an upstream's health check, or its URL.
+/// The kind of an upstream's health check, or its URL. For a database, `auto` speaks its protocol, so the database is named.
 fn health_check(upstream: &UpstreamInfo) -> String {
     let speaks_protocol = upstream.health == "auto" && !upstream.database.is_empty();
     if speaks_protocol { upstream.database.clone() } else { upstream.health.clone() }

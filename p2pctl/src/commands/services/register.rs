@@ -269,7 +269,7 @@ fn source_address(args: &RegisterArgs, response: &RegisterServiceResponse) -> Op
 
 /// Asks the user before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients
 /// off a standby, and pools keep their connections. Returns whether the user has agreed. If this function cannot see the URL, it
-/// returns false, and the node then keeps the URL.
+/// returns false, and the node then refuses a registration that would drop the URL.
 async fn confirm_dropped_health_url(
     args: &RegisterArgs,
     connection: &Connection,

@@ -16,6 +16,7 @@ use std::{
 
 pub(super) struct Authority {
     identity: Arc<IdentityStore>,
+    /// The lifetime of the CAs that this node certifies. Until it is set, they get the default lifetime.
     coordinator_ca_ttl: OnceLock<Duration>,
 }
 
@@ -88,7 +89,9 @@ impl Authority {
         };
         let is_own_leaf = peer.spiffe == *coordinator && coordinator.role == Role::Coordinator;
         let is_own_ca = coordinator_of(ca).as_ref() == Some(&coordinator.name);
-        // The verified path must lead through this CA. A voucher that the leaf itself names does not prove that.
+        // The verified path must lead through this CA. A certificate's *vouchers* are the coordinators that the leaf itself
+        // names, plus, after verification, those whose CAs are on the path. So a voucher proves the path only if the leaf names
+        // none.
         let leads_through_ca = peer.vouchers.contains(&coordinator.name)
             && PeerCertificate::parse(leaf).is_ok_and(|leaf| leaf.vouchers.is_empty());
         if !(is_own_leaf && is_own_ca && leads_through_ca) {

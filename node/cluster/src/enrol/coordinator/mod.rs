@@ -1,6 +1,10 @@
 //! The coordinator's side. `admin` creates join tokens, `redeem` and `reuse` issue a node's first certificate, and `reissue` its
 //! later certificates. The other files hold the state that issuing consults: the CA, the revocation log, and the workers'
 //! certificates.
+//!
+//! A worker whose certificate has expired can *recover*: it gets a new one with its old key. An id is *handed over* when another
+//! host joins under it. The newest certificate of each worker is recorded, so that a request with an older key is noticed: it
+//! comes from a host that was restored from a snapshot, or from a copy of old files (`rollback`).
 
 mod admin;
 mod authority;
@@ -42,7 +46,7 @@ use std::{
 };
 use tokio::sync::{Semaphore, watch};
 
-/// The maximum number of new nodes that are dialled at once.
+/// The maximum number of new nodes that are dialled at once, to check that the address that they advertise accepts connections.
 const DIAL_BACKS_MAX: usize = 64;
 /// The minimum delay between saves of the workers' newest certificates.
 const SAVE_DELAY: Duration = Duration::from_millis(200);

@@ -116,7 +116,8 @@ impl Enrolment {
         result.map(|admission| admission.enrolled)
     }
 
-    /// Whether the workers that join with the token `id` are ephemeral; `None` if the token is unknown.
+    /// Whether the workers that join with the token `id` are ephemeral, that is, whether the token has a name pattern, under
+    /// which a new host may take over a departed worker's id. `None` if the token is unknown.
     pub async fn admits_ephemeral(self: &Arc<Self>, id: TokenId) -> Option<bool> {
         let this = self.clone();
         blocking(move || Some(this.store().find(&id)?.node_pattern.is_some())).await.ok()?
@@ -184,7 +185,9 @@ impl Enrolment {
         };
         let token = verified.token;
         self.replication.catch_up(token).await?;
-        // Members that are down enter the view some seconds after the live members.
+        // Whether the id is free depends on the view, which members that are down enter some seconds after the live members. So a
+        // coordinator that has just started waits for them: always for a token with a pattern, which may take over an id, and
+        // otherwise only if the view shows that it is not alone.
         if verified.has_pattern || self.view.borrow().members.len() > 1 {
             self.replication.await_members().await;
         }

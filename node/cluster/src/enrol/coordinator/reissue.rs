@@ -4,6 +4,14 @@
 //! the sender's address. So a node keeps what its token granted, and cannot extend it.
 //!
 //! A key is *superseded* once its id has a newer certificate for another key. It is then refused, since it may be a stolen copy.
+//! A coordinator knows of newer certificates in three ways:
+//!
+//! - *issued*: the newest that it has issued itself, from its store;
+//! - *published*: the one in the node's records, from gossip;
+//! - *observed*: the newest that it has seen or that another coordinator has reported, whoever issued it.
+//!
+//! The *holder* of an id is the host that has it, since the `held_since` of its certificate. A *handover* gives the id to a new
+//! host, and voids the certificates of the former holder.
 
 use super::{Enrolment, blocking, certify, lock};
 use crate::enrol::{
@@ -242,7 +250,8 @@ impl Enrolment {
             spiffe: presented.spiffe.clone(),
             sans: names.choose_for_reissue(&presented.names),
             grant: presented.grant.clone(),
-            // Evicting any of the vouchers also bans this certificate, wherever it was issued.
+            // The vouchers are the coordinators whose CAs issued this certificate's predecessors. They are carried over, so that
+            // evicting any of them also bans this certificate, wherever it was issued.
             vouchers: presented.vouchers.clone(),
             validity: Validity::lasting(now, self.policy.ttl),
         };

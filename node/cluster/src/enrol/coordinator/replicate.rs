@@ -2,6 +2,9 @@
 //! that is restored from a snapshot learns them again.
 //!
 //! An entry is `join ID revoked` or `join ID KEY NODE`, and expires with its token.
+//!
+//! A coordinator that has just started also does not know yet which names are in use. So this file remembers the members from
+//! before the start, whose names are not given to a new host while their holders may merely be out of reach.
 
 use crate::{
     enrol::{
@@ -117,6 +120,7 @@ impl Replication {
     pub(super) fn was_member_within(&self, node: &NodeId, period: Duration) -> bool {
         let Some(start) = self.start.get() else { return false };
         let saved_members = &start.gossip.saved_members;
+        // A member has a `forgotten_at` if it had been down for long before this start, so it is no recent member.
         let was_purged = saved_members.iter().any(|saved| saved.node_id == *node && saved.forgotten_at != 0);
         start.saved_names.contains(node) && !was_purged && start.started.elapsed() < period
     }

@@ -148,7 +148,7 @@ fn is_about_to_start(
     published < assigned_at && assigned_ago < RESERVED_FOR.as_secs()
 }
 
-/// Whether `node` is expected, and known to be permanent.
+/// Whether `node` is on the list of members that this coordinator expects back, and is known to be permanent, not ephemeral.
 ///
 /// `is_permanent` is not enough, since a worker may only assume it. A worker sets `keeps_name` if its configuration says
 /// `ephemeral = false`, or lacks that key and the worker has joined as permanent.
@@ -192,7 +192,8 @@ fn may_be_cut_off(view: &View, node: &NodeId, holder: &MemberView) -> bool {
         MemberState::Suspect => true,
         MemberState::Down => {
             Duration::from_millis(member.since_unix_ms.abs_diff(holder.since_unix_ms)) <= SAME_OUTAGE
-                // A coordinator that is the only live member also includes all members that went down after the holder.
+                // A coordinator that is the only live member may be the one that is cut off, so it also counts all members that
+                // went down after the holder.
                 || (alive <= 1 && member.since_unix_ms > holder.since_unix_ms)
         }
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => false,

@@ -1,5 +1,9 @@
 //! Workers that present a superseded key: distinguishes a host that was restored from a snapshot from a host that runs on a copy
 //! of old files. Silence proves nothing, since the original may only be restarting.
+//!
+//! A key is *superseded* once a certificate for a newer key of the same worker exists, and a renewal with it is refused. A
+//! restored host has lost the newer key, and gets a second attempt (`lost_until`). A copy must get none, since the original still
+//! runs.
 
 use super::{is_present, replicate::Replication};
 use crate::enrol::observed::{ObservedCertificate, ObservedCertificates};

@@ -14,6 +14,9 @@
 //! disk (`ca_rotation.json`), so a call that was interrupted can be repeated, even after a restart. Members that were
 //! seen once are waited for during `REMEMBER_SECONDS`, even when the view has forgotten them, so that a node that
 //! returns after a week still finds its cluster; naming them explicitly skips them, and so does a retirement or eviction.
+//!
+//! `forced` holds the members that the admin has named to be skipped. `Anchors` has the bundle that this node has adopted. An
+//! *ephemeral* member has declared that its absence is no problem, so it is waited for only during `member_absent_after`.
 
 use crate::gossip::SharedExpectations;
 use p2p_auth::not_coordinator;
@@ -359,6 +362,7 @@ impl Rotation {
             let files = self.identity.files();
             let issued = self.identity.rewrite(now, |own| files::reissue_own(files, own, &bundle, now))?;
             if issued.map_err(|error| RotationStepError::Reload(error.into()))? == Reloaded::Replaced {
+                // Wakes the task that publishes this node's records, so that the new certificate spreads.
                 self.anchors.touch();
             }
         }

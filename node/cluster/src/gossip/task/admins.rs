@@ -31,7 +31,8 @@ impl RevokedAdmins {
                 return false;
             }
             has_revoked = true;
-            // Nobody voids certificates that are yet to be issued.
+            // Nobody may void certificates that are yet to be issued, so the time is cut down to that of signing. `before` is
+            // exclusive, so adding 1 still voids the certificates of that same second.
             let before = before.min(body.issued_at.saturating_add(1));
             if body.signer == own.as_str() {
                 void_before(&mut self.signed_here, &name, before);

@@ -9,12 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The number of states that are verified before other messages get a turn. The engine treats a response with few states as
-/// an update rather than a snapshot, so no slice is cut shorter than half of this.
+/// The number of states that are verified before other messages get a turn. The engine takes a response with few states for news,
+/// and passes them on. That must not happen to the rest of a snapshot, so no slice is cut shorter than half of this.
 const SLICE: usize = 16;
 /// The maximum number of messages. Their bytes are limited by the inbox.
 const MESSAGES_MAX: usize = 1024;
-/// How long the view is held back at most.
+/// The longest time for which `holds_view` delays a new view of the cluster.
 const VIEW_HOLD: Duration = Duration::from_millis(200);
 
 /// A message that waits, and holds its share of the inbox meanwhile.
@@ -41,7 +41,8 @@ impl Backlog {
         self.messages.len() >= MESSAGES_MAX
     }
 
-    /// Whether the view is held back for the states that wait, so that a snapshot appears at once.
+    /// Whether to delay publishing the view of the cluster while states wait, so that a snapshot appears in it as a whole, not
+    /// slice by slice.
     pub(super) fn holds_view(&self) -> bool {
         !self.is_empty() && self.since.is_some_and(|since| since.elapsed() < VIEW_HOLD)
     }

@@ -3,6 +3,9 @@
 //! A *link* is the sending half of a stream. The engine names the peers to send to; its *active view* is the few members that it
 //! probes regularly. Most dials wait for the engine's *budget* of dials, and only urgent dials bypass it. An *outbound-only* peer
 //! has no public address, and is reached through another member, its *relay*, or on a shared LAN.
+//!
+//! A stream is *silent* if its peer has owed a response for a probe period; a new dial then *replaces* it. To *introduce* this
+//! node is to report the peer to the engine as connected, which then announces this node to it and compares records.
 
 use crate::gossip::{
     command::{Command, Commands},

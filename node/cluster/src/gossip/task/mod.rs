@@ -1,4 +1,8 @@
 //! The event loop that drives the engine. It routes commands and effects to the parts in `task/`, which own their state.
+//!
+//! The *engine* is the gossip protocol without I/O, and an *effect* is I/O that it asks for. A *link* is the sending half of a
+//! stream to a peer. A *state* is the signed records of one node; states wait in the *backlog*, so that probes need not wait
+//! behind their signatures. A *duplicate* is another process with this node's id. A *bundle* is the signed trust bundle.
 
 mod admins;
 mod backlog;
@@ -148,7 +152,7 @@ impl Task {
                     None
                 }
                 Ok(node) = relinks.recv() => {
-                    // The next message dials anew.
+                    // The connection to `node` is silent, or no longer the best. The next message dials anew.
                     self.links.close(&node);
                     None
                 }
@@ -224,6 +228,7 @@ impl Task {
                 }
             }
             Command::BundleProcessed(outcome) => self.bundles.finish(&outcome),
+            // These two kinds of frames bypass the engine, but count towards the load that it measures.
             Command::ReceivedUnknown => engine.count_unhandled_frame(),
             Command::Received { peer, message: Kind::TrustBundle(bundle), .. } => {
                 engine.count_unhandled_frame();
@@ -302,25 +307,34 @@ impl Task {
         }
     }
 
-    /// Runs due timers, carries out the engine's effects, and publishes the result.
+    /// Ends a turn of the loop: runs due timers, carries out the engine's effects, and publishes the result.
     fn advance(&mut self) {
         let now = self.clock.now();
+        // 1. Run the timers: resend the bundle to peers that lag, tick the engine, and drop expired revocations. `settle` then
+        //    updates the engine's view.
         self.bundles.repair(&self.engine, &mut self.links);
         self.engine.tick(now);
         self.enforcer.tidy(&mut self.engine);
         self.engine.settle(now, unix_ms());
+        // 2. Carry out the effects, and start the dials that they need.
         while let Some(effect) = self.engine.next_effect() {
             self.carry_out(now, effect);
         }
         self.links.dial_within_budget(&mut self.engine, now);
+        // 3. The effects have enforced the new revocations, so their senders get a receipt. Publish whether a peer has sent all
+        //    its revocations, which replace any that were lost on disk.
         self.enforcer.give_receipts();
         self.enforcer.record_comparison(&self.engine);
+        // 4. Maintain connections: close idle links, bypass relays on the local network, check whether a duplicate still runs,
+        //    and look for absent coordinators.
         self.links.close_idle();
         self.links.prefer_lan(&mut self.engine, now);
         if let Some(address) = self.engine.duplicate_address(self.clock.now()) {
             self.duplicate_probe.start(address, &self.commands);
         }
         self.seeds.redial_coordinators(&self.engine);
+        // 5. Publish the results. The view may be held back for the backlog, so that states that have arrived together appear at
+        //    once.
         while let Some(event) = self.engine.next_event() {
             self.metrics.count_event(&event);
             log(&event, self.engine.members(), &self.warnings);

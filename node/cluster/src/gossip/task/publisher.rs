@@ -115,7 +115,8 @@ impl Publisher {
         });
     }
 
-    /// Publishes whether the published view has caught up with the cluster. Call it only while no states wait.
+    /// Publishes whether the published view has caught up with the cluster; once true, that stays so. Call it only while no
+    /// received records wait to be verified, since the view would lack them.
     pub(super) fn publish_progress(&self, engine: &Engine) {
         if !*self.knows_members.borrow() && !engine.view_changed() {
             self.knows_members.send_replace(engine.knows_members());
@@ -134,6 +135,7 @@ impl Publisher {
         let before = self.view.borrow().clone();
         for change in view.changes(&before) {
             metrics.record_member_change(change.before.map(Arc::as_ref), change.now.map(Arc::as_ref));
+            // A member that has left may be a relay, whose stop would wait for the gossip streams through it.
             let has_left = change.now.is_some_and(|member| member.state == MemberState::Left);
             if has_left && *change.node != engine.own().node {
                 links.close_via_relay(change.node);

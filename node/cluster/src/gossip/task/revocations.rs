@@ -2,6 +2,10 @@
 //!
 //! Requests that arrive while a batch is being written are collected and become the next segment, so that a single fsync
 //! serves all callers waiting for it.
+//!
+//! - A *segment* is a signed run of one coordinator's revocations. To *fold* is to replace many small segments with one.
+//! - A *handover* gives a worker's id to a new holder, which voids the certificates of earlier holders.
+//! - A *receipt* tells a peer that has sent segments whether they are enforced here, and how many connections that has closed.
 
 use super::{
     admins::{RevokedAdmins, may_revoke_admins},

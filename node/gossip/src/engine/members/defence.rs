@@ -7,7 +7,8 @@
 //! unproven claim is accepted once per [`CLAIM_DELAY`] and is no reason to suspend; otherwise a liar could silence anybody. In a
 //! real conflict, the other process's records arrive within that time.
 //!
-//! A node that was retired while it was only cut off takes a higher epoch, too, so that others expect it again.
+//! A coordinator *retires* a lost node up to an epoch, so that the members no longer expect it back. A node that was retired
+//! while it was only cut off takes a higher epoch, too, so that others expect it again.
 
 use crate::{
     engine::{Effect, Event, context::Context, spread::own::OwnState},
@@ -110,7 +111,8 @@ impl Defence {
         true
     }
 
-    /// The address of the duplicate process to which this process yields. `None` while [`Self::resume`] is not allowed.
+    /// The address of the duplicate process to which this process yields, which the caller watches to learn when the duplicate
+    /// stops. `None` while [`Self::resume`] is not allowed.
     pub(crate) fn duplicate_address(
         &self,
         cx: &Context,
@@ -127,7 +129,8 @@ impl Defence {
         duplicate.view.node.addresses.first()?.parse().ok()
     }
 
-    /// Ends the suspension at once. That is allowed once per [`CONFLICT_WINDOW`].
+    /// Ends the suspension at once, because the duplicate's address accepts no connections. That is allowed once per
+    /// `CONFLICT_WINDOW`, since two live processes may just be unable to reach each other.
     pub(crate) fn resume(&mut self, cx: &mut Context, now: MonotonicTime) {
         self.yield_until = now;
         self.resumes_at = now + CONFLICT_WINDOW;

@@ -71,7 +71,8 @@ impl Gone {
     }
 
     /// Runs `verify` on the records of a `node` that is gone, at most once per [`VERIFIED_FOR`]. Returns whether the records are
-    /// still trusted. For a node that is not gone, returns true without verifying.
+    /// still trusted. Only then may they be sent, since a peer stops listening to a node that sends many invalid records. For a
+    /// node that is not gone, returns true without verifying.
     pub(crate) fn check_trust(
         &mut self,
         now: MonotonicTime,

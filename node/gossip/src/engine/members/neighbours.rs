@@ -9,6 +9,8 @@
 //!
 //! While many nodes join, most of the sample is soon replaced, and each neighbour costs a handshake. So a node then takes only a
 //! few, and makes up for the pushes that it misses by comparing often.
+//!
+//! `stretch` lengthens an interval while this node's timers fire late, as on a busy host.
 
 use crate::{engine::context::Context, membership::LifeId};
 use p2p_types::{MonotonicTime, NodeId};

@@ -1,4 +1,7 @@
 //! Keeps the [`View`] up to date. Membership decides who is visible and in which state; the store holds what they publish.
+//!
+//! The two hear of a node independently, so its records may arrive before membership (also called failure detection) knows its
+//! present start. Such an owner is *undetected*. An *entry* is one member in the view.
 
 use crate::{
     engine::{MemberView, View, context::Context},
@@ -111,8 +114,8 @@ impl Roster {
         }
     }
 
-    /// Takes the nodes that need an [`Self::update`]. Failure detection first applies the statements that have waited for their
-    /// records.
+    /// Takes the nodes that need an [`Self::update`]. Failure detection holds back what others say about a node until that node's
+    /// signed records are here, so that nobody can invent members. Those statements are applied first.
     pub(crate) fn take_dirty(&mut self, cx: &mut Context, now: MonotonicTime) -> BTreeSet<NodeId> {
         self.dirty.append(&mut cx.evictions.take_changed());
         cx.membership.apply_unverified(now, self.dirty.iter().filter(|node| cx.store.get(node).is_some()));
@@ -139,6 +142,7 @@ impl Roster {
         }
         let from = before.map(|before| before.state);
         let to = member.state;
+        // The member is back, so a notice that it was forgotten must not hide its next failure.
         if from == Some(MemberState::Left) && matches!(to, MemberState::Alive | MemberState::Suspect) {
             cx.evictions.record_return(node, member.epoch);
         }
@@ -176,6 +180,8 @@ impl Roster {
         let has_present_records = owner.epoch == epoch;
         let is_leaving = owner.view.node.leaving;
 
+        // 1. The state. An eviction ranks first, then the member's own announcement that it leaves, then failure detection. An
+        //    owner that stays undetected beyond `UNSEEN_GRACE` is down.
         let mut state = if evicted {
             MemberState::Down
         } else if is_leaving && has_present_records {
@@ -190,6 +196,7 @@ impl Roster {
             MemberState::Down
         };
 
+        // 2. The records, without services if the member is not expected back.
         let mut records = owner.view.clone();
         let is_gone_for_good = !evicted && is_retired_or_forgotten(cx, node, epoch, state);
         if is_gone_for_good {
@@ -197,6 +204,7 @@ impl Roster {
             records = Arc::new(RecordView { services: BTreeMap::new(), ..RecordView::clone(&records) });
         }
 
+        // 3. Since when the member has had that state.
         let since_unix_ms = match before {
             Some(before) if before.state == state => before.since_unix_ms,
             // The time is not reset. Otherwise calls would wait for the member as if it had just left and might restart.

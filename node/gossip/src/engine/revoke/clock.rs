@@ -1,7 +1,10 @@
 //! The time by which revocations expire.
 //!
 //! Revocations that expired by a clock that is corrected later would be lost for good: here, and everywhere once a coordinator
-//! has folded and signed its log. So this clock never advances faster than the monotonic clock.
+//! has merged the segments of its log and signed the result. So this clock never advances faster than the monotonic clock.
+//!
+//! The wall clock may also have been ahead from the start. So a node *doubts* it once the stored revocations are restored, until
+//! another host's clock *confirms* it.
 
 use p2p_types::MonotonicTime;
 
@@ -38,8 +41,8 @@ impl ExpiryClock {
         unix_s.min(origin.unix_s.saturating_add(now.since(origin.at).as_secs()))
     }
 
-    /// Measures time from `signed_at`, if that is earlier, until [`Self::confirm`]. Has no effect once the wall clock was doubted
-    /// or confirmed.
+    /// Sets this clock back to `signed_at`, the time of the newest stored segment's signature, if that is earlier. Time is
+    /// measured from there until [`Self::confirm`]. Has no effect once the wall clock was doubted or confirmed.
     pub(super) fn doubt(&mut self, now: MonotonicTime, unix_s: u64, signed_at: Option<u64>) {
         if self.trust == WallClockTrust::Assumed {
             let earliest = self.expiry_time(now, unix_s).min(signed_at.unwrap_or(unix_s));

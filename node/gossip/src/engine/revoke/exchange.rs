@@ -4,6 +4,10 @@
 //! with its *positions*, which list the numbers that it has of each log. If it does not respond, or still lacks segments, its
 //! positions are requested again every [`RESPONSE_DELAY`]. Shortly after a push, the node also compares with one neighbour,
 //! without waiting for the next interval.
+//!
+//! A *comparison* requests a peer's positions; the peer first sends the segments that are lacking here. The first comparison that
+//! completes after a start sets `compared`, which tells a node that had lost revocations that it has them all again. Until then,
+//! `comparing` has the peers whose response could complete it.
 
 use super::{Revocations, Unconfirmed, Unpushed, signer};
 use crate::{
@@ -146,11 +150,13 @@ impl Revocations {
             self.spread.compared = true;
             self.spread.comparing.clear();
         }
-        // Even finding out what the peer lacks takes as long as verifying some signatures.
+        // `responses` limits how much is sent on account of one peer. A peer beyond that limit gets no response, since even
+        // finding out what it lacks takes as long as verifying some signatures.
         if cx.responses.due(peer) > now {
             return;
         }
         let mut lacking = self.segments.lacking(theirs, self.clock.expiry_s(), cx.keyring.as_ref());
+        // Own segments that are not on disk yet are held back: after a crash, their numbers would be used again.
         lacking.retain(|segment| !self.spread.unsaved.contains(&segment.signature));
         // A peer that lacks only new signatures appears to lack the whole log until it has the last of them. In a fixed order, it
         // would receive the same part of a large log every time.
@@ -207,6 +213,7 @@ impl Revocations {
 
     fn send_segments(&mut self, cx: &mut Context, to: &NodeId, segments: Vec<Arc<RevocationSegment>>) {
         if !segments.is_empty() {
+            // From now on, a peer that knows this node's newest numbers is no sign that its log was rolled back.
             self.segments.mark_published();
         }
         for segments in chunks(segments.iter().map(Arc::as_ref)) {
@@ -249,7 +256,8 @@ impl Revocations {
         }
     }
 
-    /// Pushes the new segments to neighbours and guests, except to their senders.
+    /// Pushes the new segments to neighbours and guests, except to their senders. *Guests* are newly connected nodes that nobody
+    /// may have chosen as a neighbour yet.
     fn push(&mut self, cx: &mut Context, now: MonotonicTime, neighbours: &Neighbours) {
         self.spread.push_at = None;
         self.spread.extra_comparison_at = Some(now + EXTRA_DELAY);

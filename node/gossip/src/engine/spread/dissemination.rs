@@ -2,6 +2,10 @@
 //!
 //! A *state* is the signed set of records that one node, its *owner*, publishes about itself. Several neighbours pass on the same
 //! news, so offering only the version lets the state itself travel to each node once.
+//!
+//! Pushes go to the *audience*: the *neighbours*, the few members that this node stays in touch with, and the *guests*, newly
+//! connected nodes that nobody may have chosen as a neighbour yet. Verifying a state takes time, so a peer that keeps sending
+//! invalid ones spends its *error budget*, and is then ignored for a while.
 
 use super::{
     states::{self, MAX_FORWARDED_REPAIRS},
@@ -173,6 +177,7 @@ impl Dissemination {
             |owner: &NodeId, from: &mut Option<NodeId>| from.is_none() || self.pace.due(owner) <= now;
         let unpushed: BTreeMap<_, _> = self.unpushed.extract_if(.., is_due).collect();
         if !unpushed.is_empty() {
+            // While this node's timers fire late, it is overloaded, and waits longer before the next push.
             self.push_throttle.count_as(now, cx.membership.stretch(PUSH_INTERVAL));
         }
         self.push_at =
@@ -247,8 +252,8 @@ fn report_hidden_services(cx: &mut Context, owner: &NodeId) {
     }
 }
 
-/// The hash of the whole state. The hash used in comparisons does not cover its signature and records, which may be
-/// someone else's.
+/// The hash by which a refused state is remembered. It covers the signature and the records, unlike the hash used in comparisons:
+/// otherwise a copy with somebody else's signature or records would get the genuine state skipped.
 fn whole_hash(cx: &Context, state: &OwnerState) -> Hash {
     hash_of(&state.encode_to_vec(), cx.keyring.as_ref())
 }

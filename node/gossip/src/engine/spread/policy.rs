@@ -46,7 +46,8 @@ impl PartialEq for PolicyVersions {
 #[derive(Debug, Default)]
 pub(crate) struct Replica {
     state: PolicyVersions,
-    /// When this node, in contact with a peer, first knew of the discarded version, in Unix milliseconds.
+    /// When the first offer of a peer was handled after a version was discarded, in Unix milliseconds. Only a version that was
+    /// applied since then resolves the conflict.
     conflict_noticed_ms: Option<u64>,
     /// When each peer was last sent the document.
     sent_at: BTreeMap<NodeId, MonotonicTime>,
@@ -72,7 +73,8 @@ impl Replica {
         }
     }
 
-    /// Takes a verified version, and spreads it if it is newer.
+    /// Takes a verified version if it is newer, and sends its stamp to the `audience`: the neighbours, and the nodes that have
+    /// just connected.
     pub(crate) fn adopt(&mut self, cx: &mut Context, new: Arc<Revision>, neighbours: &Neighbours) {
         if Revision::order(&new.stamp) <= Revision::order(&self.stamp()) {
             return;
@@ -119,6 +121,8 @@ impl Replica {
     /// any member also knows the policy.
     pub(crate) fn introduce(&self, cx: &mut Context, peer: &Peer, view: &View) {
         let Some(current) = &self.state.current else { return };
+        // Only the records of the peer's present start prove that it has a policy. Such a peer gets just the stamp, and requests
+        // the document if its own is older.
         let has_a_policy = view.members.get(&peer.identity.node).is_some_and(|member| {
             member.current && member.epoch == peer.identity.epoch && member.records.node.policy.is_some()
         });

@@ -4,12 +4,14 @@ use crate::engine::context::Context;
 use p2p_proto::v1::{OwnerStates, StatesRequest, gossip_message::Kind};
 use p2p_types::NodeId;
 
-/// Up to this many states in a response are passed on like pushed states. A larger response is a snapshot, and is not passed on.
+/// A response with up to this many states has news that a push has lost, so its receiver passes them on like pushed states. A
+/// larger response is a snapshot, as a newcomer gets. The other nodes have those states already, so it is not passed on.
 pub(crate) const MAX_FORWARDED_REPAIRS: usize = 4;
 /// The maximum number of bytes of states or revocations in a message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Sends the stored states of `owners`. `is_response` says that `to` has requested them, or that its digest lacks them.
+/// Sends the stored states of `owners`. `is_response` says that `to` has requested them, or that its digest lacks them; `to` then
+/// passes them on only up to `MAX_FORWARDED_REPAIRS`.
 pub(crate) fn send(cx: &mut Context, to: &NodeId, owners: &[NodeId], is_response: bool) {
     for states in chunks(owners.iter().filter_map(|owner| Some(&cx.store.get(owner)?.state))) {
         cx.send_to_node(

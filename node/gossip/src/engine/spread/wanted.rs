@@ -2,6 +2,8 @@
 //!
 //! This is the lazy push of Plumtree (Leitão, Pereira, Rodrigues 2007) without its tree: the first offer reveals the quickest
 //! path anyway, and there is nothing to repair when a node fails. It costs a round trip per hop.
+//!
+//! A *subject* is what has versions: the records of one owner, or the cluster's policy.
 
 use crate::record::MAX_OWNERS;
 use p2p_types::{MonotonicTime, NodeId};
@@ -70,6 +72,7 @@ impl<K: Ord + Clone, V> Wanted<K, V> {
             }
             return false;
         }
+        // A store holds no more owners than this. A further subject is still requested, but not tracked, and so not retried.
         if self.fetches.len() < MAX_OWNERS {
             let due = now + TIMEOUT;
             self.wake_by(due);

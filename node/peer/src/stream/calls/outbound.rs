@@ -1,4 +1,7 @@
-//! The calls that this side makes on a stream.
+//! The calls that this side makes on a peer stream.
+//!
+//! A response arrives in *parts*. Each part is charged to the call's *credit* (`Window`): how much the peer may still send before
+//! the caller has consumed more.
 
 use super::{CHUNK_MAX, Violation, Window};
 use foldhash::HashMap;
@@ -95,7 +98,8 @@ impl<T> OutboundCalls<T> {
         }
     }
 
-    /// Records that the caller has consumed parts that cost `bytes`. Returns whether the peer must be notified.
+    /// Records that the caller has consumed parts that cost `bytes` of credit, and restores that credit. Returns whether the peer
+    /// must be notified of it, which is needless once the call has ended.
     pub(crate) fn record_consumed(&mut self, number: u64, bytes: u32) -> bool {
         // A caller cannot consume more than was received, so this cannot overflow.
         self.calls.get_mut(&number).is_some_and(|call| call.window.grant(bytes).is_ok())

@@ -1,4 +1,7 @@
-//! The credit of a response.
+//! The credit of a response: flow control for one call on a peer stream, so that a body is not sent far ahead of its reader.
+//!
+//! A body travels in *parts*. Each part uses up its `cost`: its length, but at least `PART_MIN` unless it is empty, since the
+//! receiver needs that much memory to store even a small part.
 
 use super::{CREDIT, Violation};
 use p2p_transport::{flow::cost, window::WINDOW_MAX};
@@ -17,7 +20,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Reserves up to `wanted` bytes for one part. Returns 0 if nothing may be sent now.
+    /// Reserves up to `wanted` bytes for one part. Returns 0 if the credit that is left does not cover even the smallest cost.
     pub(crate) fn take(&mut self, wanted: usize) -> usize {
         let taken = wanted.min(self.left as usize);
         match self.left.checked_sub(cost(taken)) {

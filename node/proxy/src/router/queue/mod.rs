@@ -291,7 +291,8 @@ impl Queue {
                     let client_closes = client_ends(&queued.extensions, SilentEnd::Closed);
                     tokio::select! {
                         biased;
-                        // After its next dispatch, the call joins the wait queue again, at the end.
+                        // A client that has closed has probably left, but may have closed only its sending side. So its call is
+                        // kept: after its next dispatch, it joins the wait queue again, behind all others.
                         () = client_closes, if !queued.position.has_closed => queued.position.has_closed = true,
                         slot = capacity => *reserved = slot,
                     }

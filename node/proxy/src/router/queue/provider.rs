@@ -84,6 +84,7 @@ impl Queue {
     ) -> TicketOutcome<Reservation> {
         let Some(method) = self.registry.find(&ticket.method) else { return TicketOutcome::declined() };
         let mut route = RouteSettings::of(router, &method);
+        // The route's split limits the instances only if the entry node has asked for that.
         route.steers &= ticket.follows_route;
         if !route.has_queue {
             return TicketOutcome::declined();

@@ -39,6 +39,8 @@ impl Queue {
     /// Sends a ticket to one provider after the other, until one reserves a slot for `call`. A ticket expires after a short
     /// time, so that the call can move to a provider with a shorter queue.
     ///
+    /// `target` is the node that the call must go to, if it names one.
+    ///
     /// Returns `None`, after a delay, if a provider takes no tickets or none responds. The caller then sends the call itself.
     /// That is the last resort: unlike a ticket, a call that is sent to a vanished host cannot be repeated.
     pub(super) async fn await_capacity(
@@ -50,6 +52,8 @@ impl Queue {
         // Only the oldest calls of a queue send tickets.
         queue_entry.await_admission().await;
         let arrived = Instant::from_std(call.caller.arrived);
+        // `has_closed` marks a TCP connection whose client has closed without sending a byte. That client has probably left, so
+        // its ticket comes after all others.
         let priority = TicketPriority { has_closed: queue_entry.position.has_closed, arrived };
         // The providers may change during the wait, so each round looks them up again.
         while let Some(current) = self.current_method(call.method) {

@@ -123,7 +123,8 @@ impl<'a> DeclaredInstance<'a> {
         Self::unnamed(&NO_LABELS)
     }
 
-    /// The instances that the node of `endpoint` has published as serving, or all its instances if no instance serves.
+    /// The instances that the node of `endpoint` has published as serving. If none serves, all of them are listed: the node is
+    /// still an endpoint, as a last resort, and a route can select it only by its instances.
     fn at_peer(endpoint: &Endpoint, view: &'a View) -> SmallVec<Self, 4> {
         let member = view.members.get(&endpoint.node);
         let Some(record) = member.and_then(|member| member.records.services.get(endpoint.service())) else {

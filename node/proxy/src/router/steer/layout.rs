@@ -1,5 +1,9 @@
 //! Which instances of a method are in which subset of a route. Sorting them costs too much for each call, so the method caches
-//! the result.
+//! the result, as a *layout*.
+//!
+//! A route's *split* divides the instances into subsets by their labels. The entry node *draws* one subset for each call, by the
+//! subsets' weights. A *ranking* lists the endpoints that the calls of one subset may use, each with its rank and weight, for the
+//! balancer to choose from.
 
 use super::{
     InstanceIndex, SubsetIndex,
@@ -197,6 +201,7 @@ impl Layout {
         if self.labels.get(drawn.index) == Some(&drawn.labels) {
             return None;
         }
+        // The caller makes this the only subset of a split, so any weight above 0 will do.
         Some(Subset { labels: header::decode_labels(labels)?, weight: 1 })
     }
 }

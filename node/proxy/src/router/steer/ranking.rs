@@ -1,4 +1,9 @@
 //! The endpoints for the calls of one subset, in the form that the balancer takes, and the [`Plan`] of a single call.
+//!
+//! A route of the policy divides the instances of a service into *subsets* with weights, as for a canary, and one subset is drawn
+//! for each call. A *ranking* tells the balancer which endpoints to prefer for such a call: those with an instance in the drawn
+//! subset (`Rank::InSubset`) before those with instances only in other subsets (`Rank::Eligible`), which are for retries. The
+//! *eligible* instances are those of all subsets with a weight.
 
 use super::{SubsetIndex, instances::Location};
 use crate::{

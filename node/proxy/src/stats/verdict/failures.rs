@@ -1,4 +1,8 @@
 //! When the failed calls of a row are a problem.
+//!
+//! A *row* counts the calls of a service in the last minute, its *whole window*: all of them, or those of one method, instance or
+//! caller. The *recent* calls are those of the last 10 to 20 seconds, and show whether a problem is over. The `earlier_*` fields
+//! of a row count the rest.
 
 use super::{CALLS_MIN, EJECTED, FAILING, OVERLOADED, Problem, count, errors, share};
 use crate::stats::{Dimension, OTHERS, is_instance};
@@ -15,7 +19,8 @@ const FAILING_SHARE: f64 = 0.05;
 pub struct FailureContext {
     /// The service has enough recent calls to show that a problem is over.
     pub(super) is_busy: bool,
-    /// A call has worked since the last failure. A pool that has reconnected ends no calls, so it is never busy.
+    /// A call has worked since the last failure. This ends the problem of a service that is never busy: the TCP connections of a
+    /// client's pool stay open once it has reconnected, and only calls that end are counted.
     has_recovered: bool,
     /// UNIMPLEMENTED is a release's fault, and not a caller's: the same method also works, or no method works.
     lacks_methods: bool,

@@ -1,5 +1,8 @@
 //! Which rows show a problem. The findings about calls follow from this verdict.
 //!
+//! A *row* counts the calls of a service in the last minute: all of them (its *total*), or those of one method, instance or
+//! caller. A row may arrive with a `problem` that its node has reported, such as a failed health check or an ejection.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | the steps of the verdict, which problem outranks which, and the order of rows |

@@ -2,6 +2,9 @@
 //!
 //! Between nodes, an HTTP request travels as a gRPC call (`http_call`). Here that call becomes a request again, and the server's
 //! response becomes the call's response.
+//!
+//! A connection to the server carries only the requests of its *owner*: one caller at one entry node and, unless the service has
+//! `share_connections`, one connection of that client. A `CallSlot` counts the request as a call in flight at the upstream.
 
 use super::{
     CallSlot, Upstream,

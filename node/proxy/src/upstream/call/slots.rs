@@ -60,7 +60,8 @@ impl Drop for CallSlot {
 /// The order of tickets: the smallest value gets the next slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TicketPriority {
-    /// See [`p2p_balancer::backlog::Position::has_closed`].
+    /// Whether the call is a TCP connection whose client has closed without sending a byte. That client has probably left, so its
+    /// ticket counts as younger than all others.
     pub(crate) has_closed: bool,
     /// When the call arrived at its entry node.
     pub(crate) arrived: Instant,

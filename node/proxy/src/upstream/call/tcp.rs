@@ -1,4 +1,7 @@
 //! The connections of a TCP service: new connections, and connections that resume after a restart.
+//!
+//! A *hang-up* is a connection that the server ends at once, as a port forwarder does while the server behind it is down. A
+//! *fenced* instance has failed a binding `health_url`, and gets no call.
 
 use super::{CallSlot, StreamEnd, Upstream, hang_up};
 use crate::{database::Routine, router::AttemptError};
@@ -77,7 +80,8 @@ impl Upstream {
         ConnectionGuard { slot: CallSlot::counted(self), end: self.stream_end() }
     }
 
-    /// The kind of database, if its traffic is watched for symptoms that call for a health check.
+    /// The kind of database, if its routine health check tests only the port. An open port does not show that the server hangs or
+    /// refuses clients, so its traffic is watched for such *symptoms*, which cause a check in the database's protocol.
     fn watched_database(&self) -> Option<Database> {
         self.settings.checked_database().filter(|database| Routine::of(*database) == Routine::Port)
     }

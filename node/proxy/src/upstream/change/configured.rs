@@ -1,4 +1,8 @@
 //! Upstreams from the configuration, at the start and at each reload.
+//!
+//! An entry of `services:` *without a name* stands for one upstream per service that its process lists. A task, its *listing*,
+//! keeps asking the process for these names. The *store* is the state file that has the listed names, the registrations, and
+//! which services are drained or disabled. Its lock lets only one change of upstreams run at a time.
 
 use super::listing;
 use crate::upstream::{
@@ -99,7 +103,8 @@ impl Configured {
         commit.await.map_err(Fault::internal)?
     }
 
-    /// Makes the running upstreams match `configured` and the file, with the store locked. Returns whether any has changed.
+    /// Makes the running upstreams match `configured` and the store, which the caller has locked. Returns whether any has
+    /// changed.
     async fn reconcile(&self, configured: &[Definition]) -> bool {
         let mut wanted = wanted(configured, &self.hosting.store.stored());
         let gone = self.configured_but_unwanted(&wanted);

@@ -53,6 +53,7 @@ pub(in crate::upstream) fn warnings(hosting: &Hosting, configured: &[Definition]
                 how_to_admit(registry, name)
             ));
         }
+        // A policy that only audits objects, too, but still lets this node get calls.
         let gets_calls = !matches!(objection, Some(OverruleCause::Ignored(_)));
         if gets_calls && let Some(shared) = other_providers_warning(registry, name) {
             warnings.push(format!("{shared}; if this is another deployment, give its entry a `namespace`"));

@@ -86,10 +86,11 @@ pub(crate) struct UpstreamConnector {
     /// The pool of an HTTP service, whose connections are not HTTP/2.
     pub(crate) http: HttpClient,
     pub(crate) health_url: Option<HealthEndpoint>,
+    /// A database's health check that has timed out. The next check waits for it, instead of opening another connection.
     pub(crate) pending_check: PendingCheck,
     /// Signals each change of the source address since this channel was opened.
     source_changes: watch::Receiver<()>,
-    /// Whether the process may be sent probes.
+    /// Whether connections are monitored for silence. With `health: none`, the process is sent no probes, so they are not.
     may_probe: bool,
     /// The number of silent connections for which no replacement responds, either.
     silent_connections: watch::Sender<usize>,
@@ -151,6 +152,7 @@ impl UpstreamConnector {
     }
 
     /// Tests whether a full connection stays open briefly, or sends a byte. A proxy without a server behind it closes at once.
+    /// A Unix socket only has to accept the connection.
     pub(crate) async fn confirm_port(&self) -> Result<(), Problem> {
         if matches!(self.url().address, p2p_config::UpstreamAddress::Unix(_)) {
             return Ok(self.knock().await?);
@@ -176,6 +178,7 @@ impl Connector for UpstreamConnector {
     }
 
     fn added(channel: &Channel, connection: &Connection) {
+        // An idle connection on which the server has reset many streams may refuse new ones, so it makes way for this one.
         channel.retain(|open| !open.is_exhausted());
         if channel.connector().may_probe {
             let pool = Arc::downgrade(channel);

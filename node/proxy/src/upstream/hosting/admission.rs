@@ -1,4 +1,8 @@
 //! Which upstreams this node may host: by its certificate, its configuration, and the services that the cluster has already.
+//!
+//! An upstream comes from the node's configuration, or from a *registration* that an admin makes at run time. Only the addresses
+//! of registrations are restricted, since one could turn the node into a relay to any address that it can reach. An `Offer` is
+//! what an upstream provides, in the form in which the node would publish it.
 
 use super::{HostedById, records};
 use crate::{

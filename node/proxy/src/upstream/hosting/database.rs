@@ -32,7 +32,8 @@ const NO_RESPONSE: Problem = Problem::Timeout("the health check");
 #[derive(Debug, Default)]
 pub(crate) struct PendingCheck(Mutex<Option<JoinHandle<Result<CheckResult, Problem>>>>);
 
-/// Checks whether the server accepts clients, and waits for at most `check_timeout`.
+/// Checks whether the server accepts clients, and waits for at most `check_timeout`. `routine` says how: some servers log each
+/// check in their protocol, so they may get only an empty connection.
 pub(super) async fn check(
     database: Database,
     routine: Routine,
@@ -49,9 +50,11 @@ pub(super) async fn check(
             let message = format!("in another protocol than that of {}", database.name());
             (Problem::Unhealthy(message), Some(Remedy::Scheme(database)))
         }
+        // If the port accepts the connection but the check gets no result, another kind of server may listen there.
         Err(problem @ Problem::Dial(_)) => (problem, None),
         Err(problem) => (problem, Some(Remedy::Scheme(database))),
     };
+    // To fence an instance is to end its open streams. This check never does that: only a health URL decides who is the primary.
     let mut failure = CheckFailure { remedy, may_fence: false, ..problem.into() };
     // A server that itself reports that it accepts no clients must not be a last resort.
     if failure.check == Check::Failed {

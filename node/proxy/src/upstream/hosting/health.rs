@@ -85,6 +85,7 @@ impl From<Problem> for CheckFailure {
     fn from(problem: Problem) -> Self {
         let is_silent = match &problem {
             Problem::Timeout(_) | Problem::Broken(_) => true,
+            // After a TLS error the process has accepted the connection, and without a source address it was never dialled.
             Problem::Dial(error) => !matches!(**error, DialError::Tls { .. } | DialError::Source { .. }),
             Problem::Starting
             | Problem::NoReflection
@@ -98,6 +99,8 @@ impl From<Problem> for CheckFailure {
             | Problem::NoHealth
             | Problem::Ca(_) => false,
         };
+        // A negative response has `Failed`. Any other problem makes the process `Unavailable` if one occurrence proves it, as a
+        // refused connection does. A timeout or a broken connection may be a lost packet, and so is `NoResult`.
         let check = if matches!(problem, Problem::Unhealthy(_)) {
             Check::Failed
         } else if problem.is_certain() {
@@ -128,7 +131,8 @@ pub(crate) async fn check_routinely(
     check_with_routine(routine, name, settings, channel).await
 }
 
-/// Checks a database by `routine`, after its health URL if it has one. Other upstreams ignore `routine`.
+/// Checks a database by `routine`, after its health URL if it has one. `Routine::Port` sends the database nothing, so it is
+/// checked like the other upstreams, which ignore `routine`.
 async fn check_with_routine(
     routine: Routine,
     name: &ServiceName,

@@ -8,6 +8,9 @@
 //! | is a *last resort* | it may just be busy, or have failed by chance | it gets the calls that no other instance can take |
 //! | is *fenced* | its health URL fails, and its settings make that URL binding | it gets no call, and its streams may be ended |
 //! | is a *standby* | it *declines* its check, and its settings allow that | its failure is reported as intended |
+//!
+//! There are two leases. That of a registration runs out if the process stays silent for too long. That of a deploy keeps the
+//! upstream drained while the deploy restarts its process.
 
 use super::health::{self, CheckFailure, Remedy};
 use crate::{
@@ -74,7 +77,7 @@ pub(crate) struct Hosted {
     pub(crate) registrant: Option<Registrant>,
     /// The state requested by an admin: serving, draining or disabled.
     pub(crate) requested_state: ServiceState,
-    /// When it was drained or disabled, if it is. The file has this time, too.
+    /// When it was drained or disabled, if it is. The state file has this time, too, so that it survives a restart.
     pub(crate) withdrawn_at: Option<SystemTime>,
     /// The lease of a deploy on its process.
     pub(crate) deploy_lease: Option<DeployLease>,
@@ -388,7 +391,9 @@ impl Hosted {
         self.problem.is_some() || self.health.has_missed_check() || self.port_test == PortTest::Due
     }
 
-    /// Whether it is a TCP server that would serve if its port were open.
+    /// Whether it is a TCP server that would serve if its port were open. It may have started since its last check, so a
+    /// connection that finds no other provider tries it. That is ruled out if an open port would not show that it may serve: a
+    /// health URL decides that, or it may be a standby.
     pub(crate) fn has_closed_port(&self) -> bool {
         let settings = &self.upstream.settings;
         // A database opens its port before it takes queries.
@@ -491,7 +496,8 @@ impl Hosted {
         format!("if it listens only on {other}, write localhost in that address")
     }
 
-    /// The advice for an instance that declines its check, unless its settings say whether it may be a standby.
+    /// The advice for an instance that declines its check. There is none if it may be a standby already, or if `fence: false`
+    /// says that its health URL only reports whether it is ready.
     fn advise_standby(&self) -> String {
         let settings = &self.upstream.settings;
         if may_be_standby(settings) || !settings.fence {

@@ -6,6 +6,12 @@
 //! | `admission` `records` | whether this node may host it; whether other nodes will accept what it publishes |
 //! | `watch` | its task, which discovers its methods, checks its health, and updates the registry |
 //! | `health` `database` | the health checks; `p2p_balancer::instance` decides what they mean |
+//!
+//! - An upstream's *offer* is the services and methods that it would publish.
+//! - A *half-open* check only begins a TCP handshake, and may reach no more than Docker's proxy. So after an upstream is enabled,
+//!   the *port test* checks that its port keeps a full connection open.
+//! - There are two kinds of *lease*. That of a deploy (`leases`, `apply_leases`) drains processes while the deploy renews it.
+//!   That of a registration (`end_lease`) expires when its process has not responded for that long.
 
 pub(super) mod admission;
 mod database;
@@ -276,7 +282,8 @@ impl Hosting {
         if hosted.learned.is_some() {
             return true;
         }
-        // A closed port that was published can always be taken back.
+        // The entry says that this TCP server would serve if its port were open, which is no longer true. That statement may be
+        // withdrawn without admission.
         let is_port_published_closed =
             hosted.published.as_ref().is_some_and(|published| published.port_closed);
         if is_port_published_closed && !hosted.has_closed_port() {

@@ -33,6 +33,7 @@ pub(crate) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), P
             let shared = if offer.instance.as_str().is_empty() { 0 } else { labels };
             let record = records.entry(name).or_insert(RecordSize {
                 methods: BTreeSet::new(),
+                // A name can appear four times: in the manifest, in the record, and as name and pattern in the record's body.
                 bytes_without_methods: RECORD_BYTES + 4 * name.len() + shared,
             });
             record.methods.extend(offer.methods(name).iter().map(|method| method.path.method()));

@@ -2,6 +2,9 @@
 //!
 //! If reflection cannot deliver a schema, the upstream serves without a schema. It is refused only if reflection shows that it is
 //! another server.
+//!
+//! A problem is *certain* unless a lost packet or a short stall could have caused it. After an uncertain failure of reflection,
+//! the process counts as *busy*, and its schema is requested again later.
 
 use super::{
     descriptors::{self, Files},
@@ -56,7 +59,8 @@ impl Learned {
     }
 }
 
-/// Discovers the methods of the services that `name` stands for.
+/// Discovers the methods of the services that `name` stands for. The process knows them without their namespace, so that is
+/// removed for the lookup, and added to the result. An upstream that cannot be dialled is an error, too.
 pub(crate) async fn learn(
     name: &ServiceName,
     settings: &Settings,
@@ -138,7 +142,7 @@ pub(crate) async fn list(settings: &Settings, channel: &Channel) -> Result<Vec<S
 }
 
 /// Describes by reflection the service or pattern `wanted`. A service of a pattern that cannot be described keeps its name, and
-/// sets `failure`.
+/// sets `failure`. A failed dial or an uncertain problem is no fault of that one service, and so fails the whole pattern.
 async fn reflect_all(
     wanted: &ServiceName,
     channel: &Channel,

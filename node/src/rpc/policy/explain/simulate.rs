@@ -44,6 +44,8 @@ impl Explainer {
         let Ok(decision) = decision else { return explained };
         let method = self.registry.find(path.as_wire());
         let is_here = method.as_ref().is_some_and(|method| method.is_here());
+        // A decision is *left to the provider* if only a provider's own `access` can admit the caller. If this node provides the
+        // method itself, it has just applied its own `access`, so its denial is final.
         let is_forwarded = decision.allowed || (decision.is_left_to_provider && !is_here);
         if !is_forwarded {
             return explained;
@@ -81,7 +83,7 @@ fn chosen_nodes(explained: &ExplainResponse) -> BTreeSet<NodeId> {
     chosen.filter_map(|endpoint| endpoint.node_id.parse().ok()).collect()
 }
 
-/// Marks the endpoints that refuse the call, and gives the first reason. The call stays allowed unless all `providers` refuse.
+/// Marks the endpoints that refuse the call, and gives the first reason. The call stays allowed unless all providers refuse.
 fn add_refusals(explained: &mut ExplainResponse, refusals: &[ProviderRefusal], provider_count: usize) {
     let Some(first) = refusals.first() else { return };
     explained.allowed = refusals.len() < provider_count;

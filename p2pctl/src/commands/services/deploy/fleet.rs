@@ -534,6 +534,7 @@ impl Instance {
         Ok(Self {
             target: Target { name: name.clone(), instance: Some(instance) },
             info: info.clone(),
+            // Nodes name the protocol only for HTTP and TCP.
             is_grpc: service.protocol.is_empty(),
             was_ejected: false,
         })

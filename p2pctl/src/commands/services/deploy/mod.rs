@@ -1,5 +1,8 @@
 //! `p2pctl services deploy`: drains and restarts the servers of one host after the other, each under a lease.
 //!
+//! A *step* is what one run of the user's command restarts: a host, or one instance of it. Its *lease* keeps the instances
+//! drained only while p2pctl renews it, and makes deploys of one service take turns.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | the flags, and the checks before anything changes |
@@ -142,6 +145,7 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
         output,
     };
     routing.check_all(&fleet.steps).await.map_err(unchanged)?;
+    // The token must outlast a step. No step has been timed yet, so only the timeouts say how long one may take.
     rollout::check_token(args, Duration::ZERO, session).map_err(unchanged)?;
 
     let mut report = DeployReport::new(&fleet);

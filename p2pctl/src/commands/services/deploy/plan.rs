@@ -27,7 +27,8 @@ pub(super) fn print_left_out(left_out: &[LeftOut], output: &Output) {
     }
 }
 
-/// Whether the health check of `instance` sends no request.
+/// Whether the health check of `instance` sends no request. `auto` sends one only to a gRPC server, or to a TCP server that was
+/// declared as a known `database`, such as postgres or redis.
 fn has_weak_check(instance: &Instance) -> bool {
     match instance.info.health.as_str() {
         "tcp" | "none" => true,

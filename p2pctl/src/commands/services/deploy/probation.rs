@@ -2,6 +2,7 @@
 //!
 //! `watch` lets the period pass, and fails as soon as an instance is unhealthy. `require_successful_calls` then judges the calls.
 //! Calls are *in doubt* if most have failed, but they are too few to tell a warm-up from a bad release.
+//! `enabled` has the instances on probation: those that the deploy has just enabled again.
 
 use crate::{
     commands::services::{
@@ -43,7 +44,8 @@ fn are_mostly_failures(calls: CallCounts) -> bool {
     calls.failed >= FAILED_CALLS_MIN && calls.failed > calls.ended / 2
 }
 
-/// Whether most of the `calls` have failed, but more calls could clear the release.
+/// Whether most of the `calls` have failed, but more calls could clear the release. They cannot if all calls have failed, and
+/// these are at least `FAILED_CALLS_MIN`.
 fn are_in_doubt(calls: CallCounts) -> bool {
     let have_all_failed = calls.ended >= FAILED_CALLS_MIN && calls.failed == calls.ended;
     calls.failed > calls.ended / 2 && calls.ended < CONCLUSIVE_CALLS && !have_all_failed

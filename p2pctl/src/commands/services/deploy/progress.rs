@@ -1,4 +1,6 @@
 //! What a step prints while it runs: its phases, how long they take, and whether calls fail meanwhile.
+//!
+//! A *step* of a deploy is one run of its command, which restarts a host or one instance of it.
 
 use super::{fleet::StepId, routing::NewCalls};
 use crate::output::{Output, printable};
@@ -96,6 +98,7 @@ impl<'a> StepProgress<'a> {
         never
     }
 
+    /// Prints the current phase at each `REPORT_INTERVAL`, unless its start was printed less than half of that ago.
     async fn report_long_phases(&self) -> ! {
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -107,6 +110,7 @@ impl<'a> StepProgress<'a> {
         }
     }
 
+    /// Warns once new calls fail: at once if they have nowhere to go, or when the step outlasts their `queue_timeout`.
     async fn report_failing_calls(&self, new_calls: NewCalls) {
         match new_calls {
             NewCalls::GoElsewhere => {}

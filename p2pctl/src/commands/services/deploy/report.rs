@@ -1,4 +1,7 @@
 //! What a deploy has done to each step.
+//!
+//! A *step* is what one run of the user's command restarts: a host, or one instance of it. A host is *left out* if the deploy
+//! skips it, for example because it is down.
 
 use super::fleet::{DeployStep, Fleet, LeftOut, LeftOutReason, StepId};
 use crate::error::{Exit, Failure};
@@ -72,7 +75,8 @@ impl DeployReport {
         !self.deployed.is_empty() || !self.failed.is_empty()
     }
 
-    /// The exit code, if no step has failed.
+    /// The exit code, if no step has failed. It is `Degraded` if a host may still serve the old release: the host is down and
+    /// expected back, or has an instance that arrived too late. Excluded, disabled and gone hosts get no calls.
     pub(super) fn exit(&self) -> Exit {
         let misses_a_host = self
             .left_out

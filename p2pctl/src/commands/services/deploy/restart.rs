@@ -79,6 +79,7 @@ impl Restart<'_> {
             NewCalls::GoElsewhere | NewCalls::Fail => DRAIN_WAIT,
             NewCalls::Wait(_) => DRAIN_WAIT_WITH_QUEUE,
         });
+        // `shared` has the other registrations of the same processes, whose calls the restart would cut off, too.
         let targets = self.step.targets().chain(&self.step.shared).cloned().collect();
         self.end_calls(WatchedServices::of_lease(self.lease_client, targets, response.services), wait)
             .await?;
@@ -98,7 +99,8 @@ impl Restart<'_> {
                 format_duration(wait)
             ));
         }
-        // The ended calls get a moment to go. Any that remain are only reported, and do not stop the deploy.
+        // A service counts as idle only after `QUIET_PERIOD` without calls, so twice that gives the ended calls a moment to go.
+        // Any that remain are only reported, and do not stop the deploy.
         drained.wait_until_idle(2 * QUIET_PERIOD, self.session).await?;
         for (upstream, service) in drained.upstreams() {
             if upstream.in_flight > 0 {

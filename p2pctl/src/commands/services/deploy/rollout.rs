@@ -1,4 +1,8 @@
-//! Runs the steps in order, and stops at the first failure.
+//! Runs the steps of a deploy in order, and stops at the first failure.
+//!
+//! A *step* restarts one host or instance by running the user's *command*. Its *lease* is the deploy's hold on those processes at
+//! their node: their drain lasts only as long as the lease, which lapses unless it is renewed. Leases also order concurrent
+//! deploys: a step has its *turn* once no other lease is ahead of its own.
 //!
 //! Each step runs under a lease, and `lease_end_action` says at any moment how that lease ends if the step stops now:
 //!
@@ -244,6 +248,7 @@ impl<'a> Rollout<'a> {
             return Ok(PhasesOutcome::LeaseLapsed);
         }
         let command = restart.start_command(&self.input)?;
+        // The report counts the step as failed from here on, until `restart` marks it as deployed.
         self.report.mark_failed(id);
         // Whatever stops the step from here on leaves a release unchecked, which must stop the deploys that wait.
         self.lease_end_action = LeaseAction::Fail;

@@ -65,8 +65,8 @@ pub(super) struct Routing<'a> {
 }
 
 impl Routing<'_> {
-    /// Checks all `steps` before the first is touched, so that a primary does not stop the deploy halfway. Says where calls will
-    /// wait.
+    /// Checks all `steps` before the first is touched, so that a step that nothing can stand in for, such as a primary, does not
+    /// stop the deploy halfway. Says where calls will wait.
     pub(super) async fn check_all(&self, steps: &[DeployStep]) -> Result<(), Failure> {
         for (index, step) in steps.iter().enumerate() {
             let awaits_turn = true;
@@ -225,7 +225,8 @@ impl Routing<'_> {
             .rivals
             .iter()
             .any(|competitor| competitor.lease.unwrap_or_default().phase() != LeasePhase::Failed);
-        // The host cannot know which instances the earlier steps will bring back.
+        // A drain also hits the other services of the same processes, which only the host knows: the *shared* services. The host
+        // cannot know which instances the earlier steps will bring back, so its forecasts count only if those all serve already.
         if earlier.iter().all(DeployStep::serves) {
             responses.extend(at_host.shared_forecasts);
         }

@@ -57,6 +57,7 @@ impl<'a> WatchedServices<'a> {
     pub(in crate::commands::services) async fn refresh(&mut self) -> Result<(), CallError> {
         self.services = match self.source {
             StateSource::Service(controlled) => vec![controlled.fetch().await?],
+            // The action `Unspecified` changes nothing, and only returns the state.
             StateSource::Lease(lease_client) => lease_client.send(LeaseAction::Unspecified).await?.services,
         };
         Ok(())
@@ -87,7 +88,8 @@ impl<'a> WatchedServices<'a> {
     }
 
     /// Waits until no call has been in flight for [`QUIET_PERIOD`], for at most `wait`. Returns whether all calls have finished.
-    /// A `wait` of zero returns true at once.
+    /// A single idle moment is not enough, since nodes that have not learnt of the drain may still call. A `wait` of zero returns
+    /// true at once.
     pub(in crate::commands::services) async fn wait_until_idle(
         &mut self,
         wait: Duration,
@@ -100,6 +102,7 @@ impl<'a> WatchedServices<'a> {
                 return Ok(self.in_flight() == 0);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            // A request gets at least its usual timeout, so that the last poll before the end of `wait` does not fail.
             let request_timeout = wait.saturating_sub(started_at.elapsed()).max(session.global().timeout);
             let Ok(refreshed) = tokio::time::timeout(request_timeout, self.refresh()).await else {
                 let names = self.names();

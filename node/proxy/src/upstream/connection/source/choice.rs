@@ -41,7 +41,8 @@ pub(super) struct Candidates {
     pub(super) owned: Vec<IpAddr>,
 }
 
-/// The source that the settings dictate, if any. `fixed` is a `source_address`.
+/// The source that the settings dictate; `None` leaves it to `choose`. `fixed` is a `source_address`. A cluster
+/// `lives_on_loopback` if all of it is on this host's loopback. No client then comes from another host, so loopback is safe.
 pub(super) fn dictated(family: Family, fixed: Option<IpAddr>, lives_on_loopback: bool) -> Option<Source> {
     if let Some(fixed) = fixed {
         if Family::of(fixed) == family {
