@@ -18,6 +18,8 @@ fn main() -> ExitCode {
     // off.
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).ok();
+    // By default glibc raises its thresholds with the largest block that it has seen, and then keeps freed blocks that no trim
+    // releases.
     p2p_heap::pin_thresholds();
     #[cfg(feature = "mimalloc")]
     p2p_heap::also_trim_with(|| mimalloc::collect(true));

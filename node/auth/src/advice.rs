@@ -5,8 +5,7 @@ use p2p_config::Listener;
 use p2p_policy::{Decision, InterfaceGlob, Policy, Requester};
 use p2p_types::{NodeId, Principal};
 
-/// The advice in the error of a caller whom `decision` denies. A user of this host is advised to become a workload, rather than
-/// to be listed under the certificate of its node.
+/// The advice in the error of a caller whom `decision` denies. `None` if this node knows no command that would admit it.
 pub(super) fn for_denied_call(
     caller: &Caller,
     requester: &Requester<'_>,
@@ -43,9 +42,11 @@ pub(super) fn for_denied_call(
             }
             Some(format!("{advice}, or without a policy list uid:{uid} in `access`"))
         }
-        // 3. A token that lacks the scope, or whose subject no admin has chosen or allowed. No rule makes up for that.
+        // 3. A token that lacks the scope, or whose subject was made up by another token without an admin's permission. No rule
+        // makes up for that.
         Principal::Token(_) if !requester.in_scope || !requester.subject_vouched => None,
-        // 4. Any other token or certificate, if it is denied because no rule lists it.
+        // 4. Any other token or certificate, if it is denied because no rule lists it. A caller with a `uid` is the node's
+        // operator at the socket, who has the node's principal: a rule for that would admit the whole node.
         Principal::Token(_) | Principal::Certificate(_) => {
             if requester.uid.is_some() || !decision.is_unlisted() {
                 return None;

@@ -46,6 +46,8 @@ pub fn audit_entry(
     entry.uid = connection.user().map(|user| user.uid);
     entry.forwarded_by = caller.forwarded_by.as_ref().map(ToString::to_string);
     entry.token_id = caller.token().map(|token| token.holder.jti.to_string());
+    // The evidence is what this node has verified itself, never what a forwarding node asserts. "local" means rights without
+    // credentials: by a Unix user, a bridge or a listener, or at a node that runs without TLS.
     entry.evidence = match (caller.proven(), connection.is_locally_trusted()) {
         (Principal::Token(_), _) => "token",
         (Principal::Certificate(_) | Principal::Anonymous, true) => "local",

@@ -38,6 +38,7 @@ pub fn write_hint(path: &Path) -> Option<String> {
     if let Some(hint) = read_hint(path) {
         return Some(hint);
     }
+    // The unit also leaves the certificates writable (`ReadWritePaths`), and has a /dev of its own (`PrivateDevices`).
     let is_writable = MANAGED_DIRECTORIES
         .iter()
         .chain(&["/etc/p2p/certs", "/dev"])

@@ -62,8 +62,9 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
-    /// Connects to `peer_address` over one of `paths`, as [`Self::run_dial`] does. After a timeout, the error says whether
-    /// TCP had connected.
+    /// Connects to `peer_address` over one of `paths`, as [`Self::run_dial`] does. After a timeout, the error says whether TCP
+    /// had connected. The result is recorded in `closed_ports`, from which the diagnosis reports members that are alive but
+    /// accept no new connection.
     pub(crate) async fn reach(
         &self,
         timeout: Duration,
@@ -126,7 +127,8 @@ impl Dialler {
         let dialling = async {
             let tcp = tokio::time::timeout(DIAL_TIMEOUT, dial::connect(address)).await;
             let tcp = tcp.map_err(|_| DialError::Timeout { address })??;
-            // Nobody dials this address again until the handshake ends, even if its host has rebooted meanwhile.
+            // Nobody dials this address again until the handshake ends, even if its host has rebooted meanwhile. So the guard
+            // fails the handshake early if that host acknowledges nothing for `DIAL_TIMEOUT`.
             let _guard = HandshakeGuard::new(&tcp, DIAL_TIMEOUT)
                 .map_err(|error| DialError::Network { address, error })?;
             dial::warn_if_stalled(address, self.handshaker.handshake(address, &Class::Calls, tcp)).await

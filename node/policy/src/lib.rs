@@ -149,7 +149,7 @@ impl Policy {
         if self.providers.entries().is_empty() { None } else { self.providers.find(&format!("{service}/*")) }
     }
 
-    /// The line of the entry by which `node` may not provide `service`, whatever the mode.
+    /// The line of the entry by which `node` may not provide `service`, even if `audit` is set.
     pub fn excludes(&self, node: &NodeId, service: &str) -> Option<u64> {
         let entry = self.providers_of(service)?;
         if any_matches(&entry.nodes, node) { None } else { Some(entry.line) }

@@ -74,7 +74,8 @@ impl AllListeners {
         self.declared_version.send_replace(version);
     }
 
-    /// Gives the host what the listeners need, which takes at most 5 s.
+    /// Asks `p2p-host` for what the listeners need: their names in `/etc/hosts`, and the table that marks a client's SYN with its
+    /// Unix user. That takes at most 5 s. Until the policy is known, the names of the last run stay.
     pub(super) async fn repair_host(&self) {
         let declared = self.declared.borrow().clone();
         let has_policy = lock(&self.entries).is_some();
@@ -162,7 +163,7 @@ impl AllListeners {
     fn bind_one(&self, listener: &Listener, bound: &mut BoundListeners) -> Result<(), String> {
         let sockets = self.server.listeners();
         // A node that ran in a terminal mistakes the socket that systemd keeps for the unit for another program's, and records
-        // it.
+        // the port as taken. If this node has a socket there, that record is wrong, and is removed.
         if sockets.has_socket_at(listener.listen) {
             self.taken.remove(listener);
         }

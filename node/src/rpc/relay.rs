@@ -77,6 +77,7 @@ impl RelayService for Relay {
             (Some(to), _) if to == self.node => pool.deliver(node, received(messages))?,
             (Some(to), _) => {
                 self.check_enabled()?;
+                // A tunnel that carries TCP streams gets a connection of its own from this relay to `to`.
                 if text(TUNNEL_TCP).is_some() {
                     pool.forward_tcp(&node, &to, received(messages)).await?
                 } else {

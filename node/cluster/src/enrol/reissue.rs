@@ -160,6 +160,7 @@ impl CaRenewer {
         })?;
         self.report_expiry();
         if issued.map_err(|error| error.to_string())? == Reloaded::Replaced {
+            // Wakes the subscribers of the trust bundle, so that this node's new certificate is published.
             self.anchors.touch();
         }
         Ok(())

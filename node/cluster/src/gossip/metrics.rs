@@ -257,7 +257,7 @@ impl GossipMetrics {
             Event::Evidence(evidence) => {
                 self.evidence.get_or_create(&ReasonLabels { reason: evidence.reason.as_str() }).inc();
             }
-            // The log reports these; the gauge of evicted nodes shows the rest.
+            // Not counted: the log reports these events, and evictions also show in the gauge of evicted nodes.
             Event::RevocationsReissued | Event::Evicted | Event::Readmitted => {}
             Event::Renewed => {
                 self.renewals.inc();

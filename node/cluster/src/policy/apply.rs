@@ -79,7 +79,8 @@ impl PolicyStore {
         self.check_successor(document.clone(), current.clone()).await?;
 
         // The new version must exceed any version that only workers hold, such as a version from a coordinator that has been
-        // lost.
+        // lost. It must also exceed a version that a peer has `offered` but this node could not accept, and the version that this
+        // node had before its start.
         let highest = own_version
             .max(highest_announced(&view, |_| true))
             .max(offered)

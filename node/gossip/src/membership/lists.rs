@@ -1,9 +1,12 @@
 //! Lists of members, which nodes exchange when they meet or find that they know different members.
 //!
-//! `receive` decides which members of a list foca may see.
+//! foca is the library that runs SWIM, the membership protocol. The module `receive` decides which members of a list foca may
+//! see.
 //!
-//! foca itself responds to a newcomer with one packet, some 40 members, and leaves the rest to chance. A *verdict* is the
-//! statement that a life of a member is down.
+//! foca itself responds to a newcomer with one packet, some 40 members, and leaves the rest to chance, so nodes send whole lists
+//! as well.
+//!
+//! A *verdict* is the statement that a life of a member is down.
 
 use super::{LifeId, mirror::Mirror, packet::Packet, swim::Swim};
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! A copy of foca's view of other nodes, keyed by node id. foca scans its members for each query; this index needs no scan, and
-//! reveals what each input has changed.
+//! A copy of foca's view of other nodes, keyed by node id. foca is the library that runs SWIM, the membership protocol. It scans
+//! its members for each query; this index needs no scan, and reveals what each input has changed.
 
 use super::LifeId;
 use foca::{Identity as _, Member, State};

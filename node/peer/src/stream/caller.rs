@@ -313,6 +313,8 @@ impl ResponseBody {
             outbound.lock_state().record_large_response(&path);
         }
         if granted > 0 && outbound.lock_state().calls.record_consumed(*number, granted) {
+            // Each credit frame in the send queue holds a permit. If none is left, the provider sends on without reading those
+            // frames, so the call is given up.
             let Ok(permit) = outbound.grants.clone().try_acquire_owned() else {
                 return Err(self.lost("it sends without reading"));
             };

@@ -80,8 +80,8 @@ impl Count {
         self.enter_if(client, all_max, |own| own < client_max)
     }
 
-    /// Like [`Self::enter`], but a client that has `own` slots must leave `reserve(own)` slots free, however many other clients
-    /// have already.
+    /// Like [`Self::enter`], but without a fixed limit per client: a client that has `own` of the `all_max` slots gets another
+    /// only if `reserve(own)` slots then remain free for other clients.
     pub(super) fn enter_with_reserve(
         &self,
         client: impl Hash,

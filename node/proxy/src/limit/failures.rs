@@ -2,6 +2,9 @@
 //!
 //! Many clients may share an address, so credentials are still verified beyond its budget, and valid credentials cost it nothing.
 //! Only failures are kept to a rate. An address that exceeds even that rate is refused without verification.
+//!
+//! The *budget* is `authentication_failures_max` per minute. An address beyond it is *blocked*, and its further failures are
+//! measured against the fixed rates below. Its *backlog* is the time by which they are ahead of such a rate.
 
 use super::{
     budget::{Budget, Ledger, Pacer},
@@ -180,7 +183,8 @@ impl<C: Clock + Clone> AuthenticationFailures<C> {
         Some(until.duration_since(now).into())
     }
 
-    /// Forgets addresses that are no longer blocked, and then, in steps, addresses without recent failures.
+    /// Forgets addresses that are no longer blocked, and then, in steps, addresses without recent failures. Each item of the
+    /// result is one step, which covers some of the addresses.
     pub(super) fn evict_past(&self) -> impl Iterator<Item = ()> {
         let (mut blocked, now) = (self.locked(), self.ledger.clock().now());
         blocked.retain(|_, until| *until > now);

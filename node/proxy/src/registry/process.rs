@@ -118,7 +118,8 @@ impl std::fmt::Debug for Process {
 }
 
 impl Process {
-    /// The process as it appears under `name`. A service of a pattern may have a state of its own, or lack its schema.
+    /// The process as it appears under `name`. A service of a pattern may have a state of its own. It may also lack its schema;
+    /// it then lists no methods, and so accepts all.
     fn under_name(self: &Arc<Self>, name: &ServiceName) -> Arc<Self> {
         let mut process = self.clone();
         if self.is_serving() && self.not_serving.contains(name) {
@@ -172,7 +173,7 @@ fn retain_winners(processes: &mut Vec<Arc<Process>>) {
     processes.retain(|process| Some(rank(process)) == best);
 }
 
-/// Orders processes from the healthiest to the least healthy.
+/// Orders processes from the healthiest to the least healthy: serving, unresponsive, draining, any other state, disabled.
 fn health_rank(process: &Process) -> impl Ord + use<> {
     (
         !process.is_serving(),

@@ -31,7 +31,8 @@ impl PolicyChecks {
         providers.retain(|provider| self.local.is_coordinator() || provider.node == self.local.id);
         let report = |Overruled { service, node, cause }| {
             let (impact, fix) = match cause {
-                // The policy says who may provide the service, which is the remedy below.
+                // The policy already says who may provide the service. That is the fix which the next arm advises, so nothing is
+                // reported.
                 OverruleCause::Outranked { permitted: true, .. } => return None,
                 OverruleCause::Outranked { .. } => (
                     "any node can take a service's calls in this way, with the callers' metadata",

@@ -236,6 +236,12 @@ impl Parking {
 
     /// Resolves when a drain must end `call`, like [`drain::stream`]. In a restart, the call detaches instead if it can.
     /// `carrier` is the shutdown signal of the node, or of the call's tunnel.
+    ///
+    /// | once `carrier` drains | the call |
+    /// |---|---|
+    /// | the call cannot detach, or this node stops for good | ends like any other stream |
+    /// | only the relay of its tunnel leaves | detaches at once; the other rows apply if this node drains later |
+    /// | this node restarts | detaches at the stage `Detaching`, and fails if it is still open at `Over` |
     pub(super) async fn drain(
         self: Arc<Self>,
         call: Arc<Resumable>,

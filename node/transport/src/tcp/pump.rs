@@ -1,7 +1,8 @@
-//! Runs a [`Pump`] between a socket and a call.
+//! Runs a [`Pump`] between a socket and a call that carries a TCP connection. The pump has the rules of one end of that call,
+//! without I/O: what it sends, what it writes to its socket, and how it ends.
 //!
-//! The body that this end sends is polled only while the call has window, so it only reads. A *driver* beside it takes the
-//! other end's body, and writes.
+//! The body that this end sends is polled only while the call has flow-control window, so that body only reads the socket. A
+//! *driver* beside it takes the other end's body, and writes it to the socket.
 //!
 //! To survive a node's restart, both ends can *detach*: each stops reading its socket and sends a *marker*. What an end has
 //! received but not yet written is its *tail*, which stays in memory with the *parked* socket until a later call resumes it.
@@ -151,8 +152,9 @@ impl<R> Drop for Driver<R> {
 }
 
 impl<R> Driver<R> {
-    /// Writes the messages of `body` to `writer` until the call ends. While a write waits, `overdue` may end it with trailers.
-    /// Returns the id under which the provider has parked its socket, if it has.
+    /// Writes the messages of `body` to `writer` until the call ends. While a write waits, `body` is not polled, and so cannot
+    /// end at its deadline; `overdue` is polled instead, and returns the trailers with which the call must end. Returns the id
+    /// under which the provider has parked its socket, if it has.
     pub(super) async fn run<B: HttpBody<Data = Bytes, Error = Status> + Unpin>(
         &self,
         side: Side,
@@ -244,6 +246,8 @@ impl<R> EndState<R> {
         match pump.ending() {
             Some(ending) => DriverAction::End(ending),
             None if pump.awaits_only_close() => DriverAction::ReceiveClose,
+            // Taking nothing until the socket is flushed slows the other end down. A detaching end reads on, to reach the other
+            // end's marker.
             None if pump.is_receiving() && (pump.is_detaching() || !output.needs_flush) => {
                 DriverAction::Receive
             }

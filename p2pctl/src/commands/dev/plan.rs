@@ -62,7 +62,7 @@ impl Plan {
         &self.nodes[0]
     }
 
-    /// The node that serves the routed call.
+    /// The node that serves the test call, which `dev` sends through the coordinator once the cluster is up.
     pub(super) fn last_worker(&self) -> &PlannedNode {
         &self.nodes[self.nodes.len() - 1]
     }

@@ -135,6 +135,7 @@ impl Enrolment {
         };
         let stored = StoredToken {
             id: token.id,
+            // A pattern changes the hash, so that a token whose pattern is lost is refused instead of admitting any name.
             secret_sha256: hash_secret(&token.secret, node_pattern.is_some()),
             role: new.role,
             node_id: new.node,
@@ -171,7 +172,7 @@ impl Enrolment {
         self.advertised.iter().take(MAX_ADDRESSES).map(seed).collect()
     }
 
-    /// This coordinator's tokens, oldest first.
+    /// This coordinator's tokens, oldest first. Each is merged with the uses and the revocation that only the revocation log has.
     ///
     /// # Errors
     ///

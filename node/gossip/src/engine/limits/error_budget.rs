@@ -1,5 +1,9 @@
 //! Limits on invalid data from one peer. Verifying a signature takes time, and each suspicion causes gossip. So a peer that keeps
 //! sending invalid signatures or accusations is ignored for a while.
+//!
+//! A *state* is the signed records of one node, and a *segment* a signed run of revocations. An *accusation* is a peer's report
+//! that a member's host has refused its connection. Each refusal adds to the *debt* of its sender. Debts are measured in time,
+//! and drain by one second per second.
 
 use crate::record::Hash;
 use p2p_types::{MonotonicTime, NodeId, bucket::LeakyBucket};

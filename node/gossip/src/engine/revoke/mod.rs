@@ -80,7 +80,8 @@ impl Revocations {
         &mut self.clock
     }
 
-    /// Measures time from the newest stored signature, until another host confirms the clock.
+    /// Measures time from the newest stored signature, until another host confirms the clock. The wall clock may have been ahead
+    /// from the start, and would then expire revocations that still apply.
     pub(super) fn doubt_clock(&mut self, now: MonotonicTime, unix_s: u64) {
         self.clock.doubt(now, unix_s, self.segments.newest_signature());
     }
@@ -134,7 +135,8 @@ impl Revocations {
         (loaded, refused)
     }
 
-    /// The revocations of coordinators that are gone or `left_behind`.
+    /// The revocations that this coordinator must sign in its own name before a root CA is dropped, since nodes that join later
+    /// could not verify them: those of coordinators that are gone, or that the caller names as `left_behind` with that root.
     pub(super) fn orphaned(&self, cx: &mut Context, left_behind: &BTreeSet<NodeId>) -> Vec<Revocation> {
         let own = cx.node().clone();
         let stays = |signer: &NodeId| cx.gossips_with(signer) && !left_behind.contains(signer);
@@ -180,7 +182,8 @@ impl Revocations {
         if segments.is_empty() {
             return;
         }
-        // Other nodes may learn of these segments before the push, because evictions are also announced by calls.
+        // Other nodes may learn of these segments before the push, because evictions are also announced by calls. So the segments
+        // count as published from now on, and a peer that knows their numbers is no sign that this log was rolled back.
         if cx.membership.active_count() > 0 {
             self.segments.mark_published();
         }

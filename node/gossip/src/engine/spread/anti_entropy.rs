@@ -1,7 +1,8 @@
 //! The repair of what pushes have missed: nodes compare digests of their records, and send each other the difference.
 //!
 //! A *digest* describes ranges of owners by their hashes. A range that differs is described in more detail in the response, until
-//! the owners are named. A *snapshot* is a response with many states, as a newcomer gets.
+//! the owners are named. A *snapshot* is a response with more than `MAX_FORWARDED_REPAIRS` states, as a newcomer gets. Delays are
+//! *stretched*: they are longer while this node's timers fire late.
 
 use super::{
     agreement::Agreement,

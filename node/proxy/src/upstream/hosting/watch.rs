@@ -2,6 +2,8 @@
 //!
 //! The *lease* here is that of a registration, not that of a deploy: the registration is removed once its process has not
 //! responded for that long.
+//!
+//! An upstream is *in question* if its last check has not passed, or an admin awaits a new check after `enable`.
 
 use super::{
     HostedById, Hosting,
@@ -227,7 +229,8 @@ impl Watch {
         Ok(Some(learned))
     }
 
-    /// The health check. A database gets only its routine, unless it `is_in_question` or has a symptom.
+    /// The health check. Some databases log each check in their protocol, so a database gets only its *routine*, a quieter check,
+    /// unless it `is_in_question` or has a *symptom*: it has refused a client, or leaves clients without a response.
     async fn check(&self, is_in_question: bool) -> Result<(), CheckFailure> {
         let Upstream { id, settings, channel, traffic, .. } = &*self.upstream;
         if traffic.symptoms.take() || is_in_question {
@@ -268,6 +271,7 @@ impl Watch {
             p2p_types::warn!(service = %self.upstream.id, %problem, "cannot learn the schema of an upstream; its calls are not affected");
         }
         if let Some(busy) = &mut learned.busy {
+            // `busy` spans all consecutive requests for which the process was too busy. The next request waits as long again.
             if let Some(before) = known.busy {
                 busy.start = before.start;
             }

@@ -1,5 +1,10 @@
 //! The leases of deploys. A lease drains processes only while its deploy renews it, so no deploy can leave a process drained.
 //!
+//! Deploys of one service take *turns*, so that they do not drain all its instances at once. Each new claim takes a *ticket*, a
+//! number above those of the competing leases, and so queues behind them. The phases of a lease are `Claimed` (waits for its
+//! turn), `Draining`, `Watched` (restarted, while other deploys still wait) and `Failed`. Its *subject* is what it covers: the
+//! upstreams that the deploy names, and every registration at their addresses.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | what a deploy's requests do to the upstreams, and the timer that ends a lease |

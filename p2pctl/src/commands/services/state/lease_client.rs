@@ -68,7 +68,8 @@ impl LeaseClient {
         }
     }
 
-    /// The node's forecast for the other services of the same processes, and the competing deploys whose turn comes first.
+    /// Asks, without changing the lease, which competing deploys come first, and for a *forecast* of each other service of the
+    /// same processes, which the lease drains too: whether its calls would have somewhere to go.
     pub(in crate::commands::services) async fn forecast(&self) -> Result<LeaseResponse, CallError> {
         let request = LeaseRequest { check_shared: true, ..self.request.clone() };
         self.request(request).await
