@@ -12,6 +12,16 @@ use p2p_types::Principal;
 
 /// The refusal of `call`, whose method it names as `display_name`. `rule` is the rule of `access` that has decided, if any has.
 pub(super) fn explain(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, display_name: &str) -> Fault {
+    // A rule also decides about root, and no other credentials would help. So every user is told what the rule lacks.
+    if rule.is_some()
+        && may_list_users(call.path)
+        && let Some(user) = call.user
+    {
+        let uid = user.uid;
+        return denied(format!(
+            "user {uid} of this host may not use {display_name}; this node's `access` rule for it does not list uid:{uid}"
+        ));
+    }
     match call.principal {
         Principal::Anonymous => match call.user {
             Some(user) => refuse_user(call, rule, user.uid, display_name),

@@ -410,8 +410,15 @@ impl Dialler {
             Some(rustls::Error::AlertReceived(_)) if let Some(refusal) = refusal => {
                 format!("{refusal} ({error})")
             }
-            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
-                format!("{error}; set tls_server_name to a name that the certificate has")
+            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                expected,
+                ..
+            })) => {
+                // The certificate's names are left out: a server with several sites has presented its default one.
+                format!(
+                    "its certificate is not for {}; set tls_server_name to your server's name",
+                    expected.to_str()
+                )
             }
             Some(_) | None => error.to_string(),
         };
