@@ -346,7 +346,18 @@ async fn health_settings_and_the_time_of_a_drain_are_preserved() {
 #[tokio::test]
 async fn known_services_keep_their_last_provider() {
     for release in since("14e6974") {
-        let (_node, http, _home) = start(release, "c1").await;
+        // The stored policy denies shop.v2.Carts, and a denied caller learns nothing about providers.
+        let remove_policy = |home: &Path| {
+            for file in [
+                "state/policy.json",
+                "state/policy_held",
+                "state/policy_history.json",
+                "c1_cert.pem.policy_held",
+            ] {
+                std::fs::remove_file(home.join(file)).ok();
+            }
+        };
+        let (_node, http, _home) = start_with(release, "c1", remove_policy, NO_PORTS).await;
         for method in ["shop.Orders/Get", "shop.v2.Carts/Get"] {
             let response = call(&http, method, &json!({})).await;
             assert!(response["error"]["message"].as_str().unwrap().contains("w1 is down"), "{response:#}");

@@ -3,7 +3,7 @@
 use super::{listen, plain};
 use crate::{
     support::{Binary, Client, Cluster, eventually},
-    upstreams::policy::apply,
+    upstreams::policy::{allow, apply},
 };
 use greeter_proto::{HelloReply, HelloRequest};
 use p2p_proto::v1::{BroadcastRequest, CallRequest, rpc_service_client::RpcServiceClient};
@@ -87,7 +87,7 @@ async fn stop_greeter(cluster: &mut Cluster, admin: &Client) {
 async fn tokens_and_workloads_learn_neither_similar_names_nor_absent_providers() {
     let mut cluster = Cluster::start().await;
     let admin = cluster.admin(&cluster.c1).await;
-    apply(&admin, "workloads: {shop: {nodes: [c1]}}").await;
+    apply(&admin, &format!("default: deny\nworkloads: {{shop: {{nodes: [c1]}}}}\n{}", allow("admin"))).await;
     let [listener] = listen(&mut cluster.c1, [", workload: shop"]).await;
     let token = admin.issue("ci", &["p2p.v1.RpcService/*"]).await.unwrap();
     let bearer = Caller::at_port(&cluster.certificates.anonymous(&cluster.c1).await, Some(token));
