@@ -35,7 +35,7 @@ pub(super) struct AllListeners {
     server: Arc<Server>,
     /// The policy's listeners for this node; `None` until the node knows the policy.
     entries: Mutex<Option<Vec<Listener>>>,
-    /// The same listeners, each with its problem if it is not open.
+    /// The declared listeners, each with its problem if it is not open.
     declared: watch::Sender<Vec<DeclaredListener>>,
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,

@@ -67,7 +67,7 @@ pub struct StoredSigner {
 }
 
 impl StoredSigner {
-    /// The same key with a new certificate from `ca` for the same period; `None` if `ca` has certified the key already, or
+    /// This signing key with a new certificate from `ca` for the same period; `None` if `ca` has certified the key already, or
     /// certification fails.
     fn recertified(&self, ca: &Ca, identity: &NodeIdentity, now: UnixTime) -> Option<Self> {
         let decode = |der: &String| STANDARD.decode(der).ok();

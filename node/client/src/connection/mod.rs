@@ -397,7 +397,7 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// The same connection with a timeout of at least `minimum`, unless the timeout is strict.
+    /// A copy of this connection with a timeout of at least `minimum`, unless the timeout is strict.
     fn with_timeout_at_least(&self, minimum: Duration) -> Self {
         let minimum = if self.options.strict { Duration::ZERO } else { minimum };
         self.with_timeout(self.options.timeout.max(minimum))

@@ -22,7 +22,7 @@ use std::cmp::Ordering;
 
 /// Many of its calls fail.
 pub const FAILING: &str = "failing";
-/// It refuses calls for lack of capacity, or lets them time out.
+/// The instance refuses calls for lack of capacity, or lets them time out.
 pub const OVERLOADED: &str = "overloaded";
 /// Nodes avoid it.
 pub const EJECTED: &str = "ejected";

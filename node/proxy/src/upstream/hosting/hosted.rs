@@ -102,7 +102,7 @@ pub(crate) struct Hosted {
     pub(crate) not_serving: BTreeSet<ServiceName>,
     /// When the lease of its registration was last renewed.
     lease_renewed: Instant,
-    /// The same moment by the wall clock, for display.
+    /// When the lease was last renewed, by the wall clock, for display.
     lease_renewed_at: SystemTime,
     /// Whether its last check got no response.
     pub(crate) is_silent: bool,
