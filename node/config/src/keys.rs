@@ -62,6 +62,11 @@ settings! {
     /// at a port, it leaves that port alone until a reload or a change of that listener, even after a reboot.
     policy_listener_ports: Vec<super::declared::PortRange> = "[10000-19999]", at reload;
 
+    /// Gives the names below p2p.internal loopback addresses instead of virtual IPs. Set it only on a host where
+    /// p2p-host cannot set up virtual IPs. A name then works only with its port, 18001 by default, and not in
+    /// containers. On any other port, it leads to whatever listens on 0.0.0.0 on this host.
+    names_on_loopback: bool = "false", at reload;
+
     /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs
     /// revocations. Run one or two per cluster, on hosts that few people can log in to. While they are down
     /// the cluster keeps serving, but those tasks, changes of the policy and renewals of certificates wait.

@@ -1,5 +1,8 @@
-//! The names below `p2p.internal` by which clients reach listeners. Each name has a loopback address of its own, so that all
-//! can share one port.
+//! The names below `p2p.internal` by which clients reach listeners. Each name has two addresses, which differ in their first
+//! octet:
+//!
+//! - The *loopback address*, 127.a.b.c, is in the policy. The name's listener has one port there.
+//! - The *virtual IP*, 247.a.b.c, leads to the listener on every port, also from containers. It needs `p2p-host`.
 
 use crate::{ServiceName, namespace::Namespace};
 use serde::{Deserialize, Serialize};
@@ -12,13 +15,18 @@ use std::{
 
 /// The port of a named listener whose entry has no port.
 pub const PORT: u16 = 18_001;
-/// The range of the addresses, for messages.
+/// The range of the loopback addresses, for messages.
 pub const RANGE: &str = "127.128.0.0/10";
+/// The range of the virtual IPs. It is part of 240.0.0.0/4, which no network uses.
+pub const VIRTUAL_RANGE: &str = "247.128.0.0/10";
+/// The address from which a host's own programs connect to virtual IPs.
+pub const HOST_IP: Ipv4Addr = Ipv4Addr::new(247, 192, 0, 1);
 
 const SUFFIX: &str = ".p2p.internal";
 /// Stands for the service in the name of a listener for all gRPC services.
 const ALL_SERVICES: &str = "grpc";
 const NETWORK: u32 = Ipv4Addr::new(127, 128, 0, 0).to_bits();
+const VIRTUAL_NETWORK: u32 = Ipv4Addr::new(247, 128, 0, 0).to_bits();
 const HOST_BITS: u32 = 22;
 const HOST_MASK: u32 = (1 << HOST_BITS) - 1;
 /// The limits of DNS, which resolvers also apply to `/etc/hosts`.
@@ -58,17 +66,12 @@ impl HostName {
         &self.0
     }
 
-    /// Whether this has the form of a name for all gRPC services.
-    pub fn is_for_grpc(&self) -> bool {
-        self.0.trim_end_matches(SUFFIX).rsplit('.').next() == Some(ALL_SERVICES)
-    }
-
     /// Whether a request for `host` means this name.
     pub fn matches(&self, host: &str) -> bool {
         self.0.eq_ignore_ascii_case(host.trim_end_matches('.'))
     }
 
-    /// The address of the name, by its 32-bit FNV-1a hash. Clients keep addresses, so no release may change this.
+    /// The loopback address of the name, by its 32-bit FNV-1a hash. Clients keep addresses, so no release may change this.
     pub fn address(&self) -> Ipv4Addr {
         const OFFSET_BASIS: u32 = 0x811c_9dc5;
         const PRIME: u32 = 0x0100_0193;
@@ -85,6 +88,16 @@ impl HostName {
 /// Whether `address` is in [`RANGE`].
 pub fn is_in_range(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(address) if address.to_bits() & !HOST_MASK == NETWORK)
+}
+
+/// The virtual IP of the name that has the address `loopback` in [`RANGE`].
+pub fn virtual_ip(loopback: Ipv4Addr) -> Ipv4Addr {
+    Ipv4Addr::from_bits(VIRTUAL_NETWORK | (loopback.to_bits() & HOST_MASK))
+}
+
+/// Whether `address` is in [`VIRTUAL_RANGE`], also as an IPv4-mapped IPv6 address.
+pub fn is_virtual_ip(address: IpAddr) -> bool {
+    matches!(address.to_canonical(), IpAddr::V4(address) if address.to_bits() & !HOST_MASK == VIRTUAL_NETWORK)
 }
 
 fn is_label(label: &str) -> bool {
@@ -143,6 +156,9 @@ mod tests {
             let host_name = name_of(namespace, service).unwrap();
             assert_eq!((host_name.as_str(), host_name.address().to_string().as_str()), (name, address));
             assert!(is_in_range(host_name.address().into()));
+            let virtual_ip = virtual_ip(host_name.address());
+            assert_eq!(virtual_ip.to_string(), address.replacen("127", "247", 1));
+            assert!(is_virtual_ip(virtual_ip.into()) && is_virtual_ip(virtual_ip.to_ipv6_mapped().into()));
         }
     }
 
@@ -169,5 +185,6 @@ mod tests {
         let is_in = |text: &str| is_in_range(text.parse().unwrap());
         assert!(is_in("127.128.0.0") && is_in("127.191.255.255"));
         assert!(!is_in("127.127.255.255") && !is_in("127.192.0.0") && !is_in("::1"));
+        assert!(!is_virtual_ip(HOST_IP.into()));
     }
 }
