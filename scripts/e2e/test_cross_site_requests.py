@@ -52,7 +52,7 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
     assert f"does not resolve, so connect to 127.128.0.1:{port}" in cluster.attempt("listeners", "list").stderr
 
     named = f"http://shop-api.p2p.internal:{port}"
-    rules = "--host-resolver-rules=MAP *.p2p.internal 127.128.0.1, MAP *.example 127.0.0.1"
+    rules = "--host-resolver-rules=MAP *.p2p.internal 127.128.0.1, MAP shop.example 127.128.0.1, MAP *.example 127.0.0.1"
     with Browser("--no-proxy-server", rules) as browser:
         for page, name, referrer_policy in (
             (named, "own", ""),
@@ -62,8 +62,10 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
         ):
             browser.open(f"{page}/page-{name}")
             browser.run(LOAD_IMAGE, f"{named}/image-{name}", referrer_policy)
+            if page != named:
+                browser.run(LOAD_IMAGE, f"http://shop.example:{port}/image-{name}-by-host", referrer_policy)
     assert "/page-own" in paths
-    assert [path for path in paths if "image" in path] == ["/image-own", "/image-allowed"]
+    assert [path for path in paths if "image" in path] == ["/image-own", "/image-allowed", "/image-allowed-by-host"]
 
     run("curl", "-fsS", "--noproxy", "*", "-H", "host: shop.example", f"http://127.128.0.1:{port}/public")
     assert paths[-1] == "/public"

@@ -175,6 +175,20 @@ def test_a_wait_ends_with_its_timeout_a_disabled_service_or_lost_access(pair, st
     assert not Path("served").exists()
 
 
+def test_a_request_whose_client_closes_at_once_does_not_wait(pair, stack):
+    _, port = gunicorn(pair, stack)
+    pair.route(QUEUED)
+    pair.services("drain", "web")
+    pair.awaits("web", "draining")
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT) as client:
+        client.sendall(b"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n7")
+        client.shutdown(socket.SHUT_WR)
+        pair.services("enable", "web")
+        assert client.recv(1) == b""
+    assert post(port) == 204
+    assert Path("served").read_text().split() == ["4"]
+
+
 def test_a_stopping_entry_node_refuses_and_logs_the_calls_that_still_wait(new_cluster, stack, pool):
     pair = start_pair(new_cluster("entry", "provider", shutdown_grace="1s"))
     web, port = gunicorn(pair, stack)

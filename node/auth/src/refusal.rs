@@ -85,9 +85,10 @@ fn refuse_principal(call: &BuiltInCall<'_>, rule: Option<&AccessRule>, display_n
 pub(super) fn needs_credentials(caller: &Caller, display_name: &str) -> Fault {
     let message = if let Some(header) = caller.connection.page_header {
         let remedy = if header == "host" {
-            "names this host as localhost"
+            let listener_name = caller.connection.listener().and_then(|listener| listener.name.as_ref());
+            format!("names this host as {}", listener_name.map_or("localhost", |name| name.as_str()))
         } else {
-            "does not pass on that header from a browser"
+            "does not pass on that header from a browser".to_owned()
         };
         format!(
             "{display_name} is refused, because the header `{header}` shows that a web page may have sent this request, which then \

@@ -162,7 +162,6 @@ def check_pages(sites: Sites, showing: Callable[[str], AbstractContextManager[No
             sites.expect_arrivals(f"{url}/page", url, ALL)
             sites.expect_arrivals(foreign_page, url, unguarded)
             sites.expect_arrivals(f"{sites.other}/no-referrer", url, unguarded)
-            # A plain GET names no origin that could be allowed.
-            sites.expect_arrivals(f"{sites.front}/page", url, (ALL - PLAIN_GETS) | unguarded)
+            sites.expect_arrivals(f"{sites.front}/page", url, ALL)
             sites.expect_arrivals(f"{urls['*']}/no-referrer", urls["*"], ALL)
             sites.expect_arrivals(foreign_page, urls["*"], ALL)

@@ -3,7 +3,6 @@
 use crate::gateway::secure;
 use http::{HeaderName, HeaderValue, Response};
 use p2p_auth::CALL_ID;
-use p2p_config::{Listener, origin::WebOrigin};
 use p2p_transport::error::{Fault, Reason};
 use tonic::{Status, body::Body};
 use tonic_types::StatusExt as _;
@@ -21,44 +20,6 @@ pub(in crate::server) fn after_sending(mut fault: Fault) -> Fault {
         fault.metadata = Some(Box::new((SENT, true.to_string())));
     }
     fault
-}
-
-/// Why a page of `origin` is refused at `listener`, and the remedy.
-pub(super) fn foreign_page(listener: &Listener, origin: Option<&HeaderValue>) -> String {
-    let origin = origin.and_then(|origin| WebOrigin::parse(origin.to_str().ok()?));
-    let service = listener.service.as_ref().map(|service| format!(" {service}")).unwrap_or_default();
-    let namespace =
-        listener.namespace.as_ref().map(|namespace| format!(" --namespace {namespace}")).unwrap_or_default();
-    let remedy = |origin: &str| match &listener.name {
-        Some(_) => "in the policy".to_owned(),
-        // The command would override a listener of the policy, and drop its `hosts`.
-        None => format!(
-            "in the policy; only for a listener that is not in the policy, run \
-             `p2pctl listeners add{service}{namespace} --listen {} --allow-origin '{origin}'`",
-            listener.listen
-        ),
-    };
-    match origin.map(|origin| origin.to_string()).filter(|origin| origin != "*") {
-        Some(origin) => format!(
-            "a web page of {origin} has caused this request; if you trust that origin, add it to the listener's \
-             allowed_origins {}",
-            remedy(&origin)
-        ),
-        None => format!(
-            "a web page that does not name its origin has caused this request; if the server protects itself from \
-             other sites, add * to the listener's allowed_origins {}",
-            remedy("*")
-        ),
-    }
-}
-
-/// Why a Unix user's request for `host` is refused at a listener beyond loopback, and the remedy.
-pub(super) fn lan_name(host: &str) -> String {
-    format!(
-        "any web page could have caused a request of this host's user for {host}; use localhost or 127.0.0.1, or add that \
-         name to the listener's `hosts` in the policy; only for a listener that is not in the policy, use --host of \
-         `p2pctl listeners add`"
-    )
 }
 
 /// The HTTP response for a call that has failed with `status`, with the cause in `Proxy-Status`.

@@ -24,7 +24,7 @@ mod origin;
 
 pub(super) use call::call;
 pub use csrf::may_come_from_a_page;
-pub(super) use csrf::{may_come_from_another_site, page_header};
+pub(super) use csrf::{check_endpoint_request, may_come_from_a_page_at, page_header};
 pub(super) use dialect::Dialect;
 pub(super) use origin::Origins;
 

@@ -299,6 +299,7 @@ async fn programs_links_and_own_or_allowed_pages_have_the_listeners_rights() {
         ("POST", "127.0.0.1", "origin: https://shop.example", None),
         ("POST", "Shop.Example:80", "user-agent: Mozilla/5.0\naccept-language: en", None),
         ("POST", "shop.example", "sec-fetch-site: cross-site\norigin: https://app.example", None),
+        ("GET", "shop.example", "sec-fetch-site: cross-site\nreferer: https://app.example/start", None),
         ("GET", "shop.example", link, None),
         ("POST", "shop.example", link, foreign),
         ("GET", "shop.example", &frame, foreign),
@@ -318,7 +319,31 @@ async fn programs_links_and_own_or_allowed_pages_have_the_listeners_rights() {
         client.until(remedy.unwrap_or_default()).await;
     }
     shop.entry.logs("--allow-origin 'http://app.example'").await;
-    shop.entry.logs("allowed_origins in the policy; only for a listener that is not in the policy").await;
+    shop.entry.logs("p2pctl policy allow shop-api --workload WORKLOAD --listen ").await;
+    shop.entry.logs("only for a listener that is not in the policy").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_another_listeners_name_is_told_which_name_to_use() {
+    let shop = Shop::start().await;
+    for path in ["/orders", "/health", "/v1.0/orders"] {
+        let request = format!("GET {path} HTTP/1.1\nhost: shop-api.p2p.internal:80\n\n");
+        let mut client = Wire::request(shop.by_name, &request).await;
+        client.head(&[" 403 "]).await;
+        client.until("shop-api.localhost").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_whose_client_closes_at_once_arrives_and_is_then_cancelled() {
+    let shop = Shop::start().await;
+    for _ in 0..3 {
+        let request = format!("POST /event HTTP/1.1\n{HOST}\ncontent-length: 4\n\nbody");
+        drop(Wire::request(shop.dedicated, &request).await);
+        let mut server = shop.accept(&["POST /event"]).await.0;
+        server.until("body").await;
+        assert_eq!(server.rest().await.unwrap_or_default(), "");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

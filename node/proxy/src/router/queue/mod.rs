@@ -109,6 +109,12 @@ impl<'a> CallInfo<'a> {
     }
 }
 
+/// Learns that a call has to wait for an instance. Put it into the extensions of the request, as `Arc<dyn WaitObserver>`.
+pub trait WaitObserver: Send + Sync {
+    /// Called at the start of each wait.
+    fn call_waits(&self);
+}
+
 /// One unit of the limit on waiting calls. As an extension of the request, it passes from one wait of its call to the next.
 #[derive(Clone)]
 struct QueuePermit(Arc<Slot>);
@@ -184,6 +190,7 @@ impl Queue {
                 return Ok(None);
             }
             // Without a permit, the call of a listed method still waits for a node that may be restarting.
+            notify_observer(request.extensions());
             return self.await_and_reauthorize(call_info, None).await;
         };
         let replay = Replay::of(request);
@@ -389,6 +396,7 @@ impl Queue {
     ) -> WaitResult {
         let QueuePermit(slot) = &permit.permit;
         let mut waiting = slot.count_as_waiting();
+        notify_observer(extensions);
         let tracked_call = extensions.get::<Arc<TrackedCall>>();
         if let Some(tracked_call) = tracked_call {
             tracked_call.record_queued();
@@ -468,6 +476,12 @@ impl Queue {
             return Ok(None);
         }
         Ok(Some(method))
+    }
+}
+
+fn notify_observer(extensions: &Extensions) {
+    if let Some(observer) = extensions.get::<Arc<dyn WaitObserver>>() {
+        observer.call_waits();
     }
 }
 
