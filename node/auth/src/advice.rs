@@ -136,7 +136,7 @@ pub(super) fn for_bridge(
             let service = listener.service.as_ref().map_or("SERVICE", |service| service.as_str());
             format!(
                 "if only one project uses it, an admin can admit it with `p2pctl policy allow {namespace}{service} --workload \
-                 {workload} --interface {bridge} --nodes {node}`; to correct a workload instead, name that and add --replace"
+                 {workload} --interface {bridge} --nodes {node}`; for an existing workload, name that and omit --nodes"
             )
         }
     }

@@ -87,6 +87,16 @@ pub fn is_open_to_policy(config: &Config, address: SocketAddr) -> bool {
         && config.policy_listener_ports.iter().any(|port| port.contains(address.port()))
 }
 
+/// Whether `policy_listener_ports` keeps the policy's listeners from `port`. A port of one of the node's own listeners is not
+/// closed, since that listener may replace the policy's. Nor is any port of a node that has opted out with an empty list.
+pub fn is_port_closed(config: &Config, port: u16) -> bool {
+    if config.policy_listener_ports.is_empty() {
+        return false;
+    }
+    let is_allowed = config.policy_listener_ports.iter().any(|range| range.contains(port));
+    !is_allowed && !config.listeners.iter().any(|own| own.listen.port() == port)
+}
+
 /// Decides which of the `declared` listeners a node with `config` tries to open. `registered` has the addresses of its upstreams
 /// and of their health URLs. A declared listener is left out if one of the node's own listeners replaces it. If
 /// `policy_listener_ports` is empty, all are left out.

@@ -1,7 +1,7 @@
 //! The entries of `listeners`: ports that the policy opens on the nodes that it names. They grant nothing.
 
 use super::{NameGlob, Policy, any_matches};
-use p2p_types::{NodeId, Protocol, ServiceName, host_name::HostName, namespace::Namespace};
+use p2p_types::{NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace};
 use std::net::SocketAddr;
 
 /// One entry of `listeners`.
@@ -55,11 +55,20 @@ impl PolicyListener {
         }
     }
 
-    /// What its clients connect to: its name and port, or else its address.
+    /// Its name and port, or else its address. Clients can connect to that with and without a virtual IP.
     pub fn authority(&self) -> String {
         match &self.name {
             Some(name) => format!("{name}:{}", self.listen.port()),
             None => self.listen.to_string(),
+        }
+    }
+
+    /// What messages call it: its name, or else its address. A port other than the default follows the name, because a name may
+    /// have several listeners.
+    pub fn label(&self) -> String {
+        match &self.name {
+            Some(name) if self.listen.port() == host_name::PORT => name.to_string(),
+            Some(_) | None => self.authority(),
         }
     }
 
@@ -86,13 +95,13 @@ impl PolicyListener {
             && self.target() == other.target()
     }
 
-    /// Its address and what it leads to, for messages.
+    /// Its label and what it leads to, for messages.
     pub fn described(&self) -> String {
         match self.service {
-            Some(_) => format!("{} for {}", self.authority(), self.target()),
+            Some(_) => format!("{} for {}", self.label(), self.target()),
             // HTTP services need the host NAME.localhost, which does not lead to a name's address.
             None if self.name.is_some() => {
-                format!("{} for all gRPC services ({})", self.authority(), self.target())
+                format!("{} for all gRPC services ({})", self.label(), self.target())
             }
             None => format!("{} for all gRPC and HTTP services ({})", self.listen, self.target()),
         }

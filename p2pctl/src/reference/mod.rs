@@ -21,7 +21,7 @@ const SECTIONS: &[(&str, &str)] = &[
         "Network",
         "port bind_address coordinator_addresses join_token_file advertise_addresses outbound_only \
          relay_enabled peer_connections_max peer_stream_enabled call_threads listen_socket listeners \
-         policy_listener_ports \
+         policy_listener_ports names_on_loopback \
          connections_max connections_per_address_max handshakes_max streams_per_connection_max \
          connection_idle_timeout tls_handshake_timeout http_preface_timeout",
     ),

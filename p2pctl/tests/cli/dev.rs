@@ -31,6 +31,30 @@ fn doctor_finds_nothing_in_a_new_cluster() {
 }
 
 #[test]
+fn allow_by_name_prints_the_address_and_remove_takes_the_name() {
+    let port = p2p_testkit::reserve_port();
+    let dev = support::Dev::with(1, &[("P2PNODE_POLICY_LISTENER_PORTS", "[1024-65535]")]);
+    let run = |line: &str, code: i32| {
+        let output = support::p2pctl(dev.directory.path()).args(line.split(' ')).output().unwrap();
+        let printed = support::text(&output.stdout) + &support::text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{line}: {printed}");
+        printed
+    };
+    let allow =
+        "policy allow db.orders --workload me --user 7 --nodes worker-1 --providers worker-1 --protocol tcp";
+    let printed = run(&format!("{allow} --by-name --listen {port} --host db.internal"), 0);
+    assert!(printed.contains(&format!("clients connect to 127.191.218.94:{port}")), "{printed}");
+    assert!(printed.contains("`127.191.218.94 db.internal`"), "{printed}");
+    assert!(!printed.contains("policy_listener_ports"), "the node allows the port: {printed}");
+
+    assert!(run(&format!("{allow} --host db.internal"), 2).contains("need --by-name or --listen"));
+    assert!(run(&format!("{allow} --by-name --allow-origin *"), 2).contains("is for HTTP"));
+
+    let printed = run("listeners remove --listen db.orders.p2p.internal --policy", 0);
+    assert!(printed.contains(&format!("closes the listener db.orders.p2p.internal:{port}")), "{printed}");
+}
+
+#[test]
 fn the_address_of_the_page_has_a_token_that_only_reads() {
     let dev = support::Dev::start();
     let (page, token) = dev.page.split_once("#token=").unwrap();

@@ -164,6 +164,18 @@ fn the_policy_keeps_its_port_and_each_command_names_the_listeners_it_has_closed(
 }
 
 #[test]
+fn diff_warns_of_the_ports_and_bridges_that_a_node_lacks() {
+    let mut node = Node::new(60);
+    node.start(&[("P2PNODE_POLICY_LISTENER_PORTS", "[5432]")]);
+    let policy = "workloads: {shop: {nodes: [c], interface: br-missing}}\n\
+        listeners: [{listen: 5432, nodes: [c]}, {listen: 6379, nodes: [c]}]";
+    fs::write(node.path().join("next.yaml"), policy).expect("written");
+    let warnings = text(&node.p2pctl(&["policy", "diff", "next.yaml"]).stderr);
+    assert!(warnings.contains("has a bridge br-missing"), "{warnings}");
+    assert!(warnings.contains("the port 6379 on c") && !warnings.contains("5432"), "{warnings}");
+}
+
+#[test]
 fn allow_names_the_node_that_cannot_open_the_port() {
     let mut node = Node::new(60);
     node.start(&[("P2PNODE_POLICY_LISTENER_PORTS", "[1024-65535]")]);

@@ -2,7 +2,7 @@
 //!
 //! Each entry opens a port without TLS on the nodes that it names, through which programs there call services. With `by_name`,
 //! the listener gets a host name below `p2p.internal`. Each name has a loopback address of its own, so that all can share one
-//! port.
+//! port. The name's virtual IP is derived from that address.
 
 use super::{Mention, Reader, Text, line_of, not_missing};
 use crate::{
@@ -52,6 +52,15 @@ pub fn listener_limit_error(entries: &[PolicyListener], nodes: &str) -> Option<(
          services share a listener without `service`"
     );
     Some((first_over_limit.line, reason))
+}
+
+/// An entry of `hosts`, in the form that a parsed policy has.
+///
+/// # Errors
+///
+/// The text is neither a name nor an IP address.
+pub fn parse_host(text: &str) -> Result<String, &'static str> {
+    listener::normalize_host(text).ok_or(listener::HOST_FORM)
 }
 
 impl Reader {
@@ -185,7 +194,7 @@ fn conflict_error(listener: &PolicyListener, earlier: &[PolicyListener]) -> Opti
     }
     let listen = listener.listen;
     let other = earlier.iter().find(|other| other.listen == listen && other.opens_on_any(&listener.nodes))?;
-    Some(format!("the entry in line {} also opens {listen} on some of these nodes", other.line))
+    Some(format!("the entry in line {} also opens {} on some of these nodes", other.line, other.label()))
 }
 
 /// Why the name of `listener` cannot exist beside the name of `other`. A name means the same on all hosts, so
@@ -336,6 +345,18 @@ mod tests {
         assert!(warnings("service: api, protocol: http").is_empty());
         assert_eq!(warnings("service: api"), ["line 1: api speaks http; set `protocol: http`"]);
         assert!(warnings("service: apis")[0].contains("did you mean api?"));
+    }
+
+    #[test]
+    fn a_port_is_warned_of_only_for_the_nodes_that_refuse_it() {
+        let document = review("listeners: [{listen: 5432, nodes: [a]}]").unwrap();
+        let warnings = |refusing: &[&str]| {
+            let closed_ports = [(5432, refusing.iter().map(|node| node.parse().unwrap()).collect())].into();
+            let nodes = vec!["a".parse().unwrap()];
+            document.warnings(Some(&Inventory { nodes, closed_ports, ..Inventory::default() }))
+        };
+        assert_eq!(warnings(&[]), [""; 0]);
+        assert!(warnings(&["a"])[0].contains("may not open the port 5432 on a;"));
     }
 
     #[test]

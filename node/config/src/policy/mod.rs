@@ -9,7 +9,7 @@ pub mod providers;
 mod shared_users;
 mod warnings;
 
-pub use listeners::listener_limit_error;
+pub use listeners::{listener_limit_error, parse_host};
 pub use warnings::{Inventory, ProvidedService};
 pub(crate) use warnings::{subject_warning, undeclared_workload_error};
 
@@ -460,7 +460,7 @@ impl Reader {
                 format!("workloads {name} and {} have the same interface on the same nodes", other.name);
             self.add_error(line, reason);
         }
-        self.document.mentions.push((line, Mention::Interface(interface.clone())));
+        self.document.mentions.push((line, Mention::Interface(workload.name.clone(), interface.clone())));
     }
 
     fn rule(&mut self, entry: &RuleEntry) {

@@ -20,7 +20,8 @@ pub(super) enum Mention {
     Subject(String),
     Nodes(NameGlob),
     User(String),
-    Interface(InterfaceGlob),
+    /// A workload and its bridges.
+    Interface(NodeId, InterfaceGlob),
     Labels(Scope, Labels),
     /// The port of a listener.
     Port(u16),
@@ -30,7 +31,7 @@ pub(super) enum Mention {
     AllowedByDefault(String),
 }
 
-/// The members, services and users that a cluster has now.
+/// The members, services, users and bridges that a cluster has now.
 #[derive(Debug, Default)]
 pub struct Inventory {
     /// The members.
@@ -39,6 +40,11 @@ pub struct Inventory {
     pub services: BTreeMap<ServiceName, ProvidedService>,
     /// The users of workloads, each with the workload's nodes on which that user does not exist.
     pub missing_users: BTreeMap<String, Vec<NodeId>>,
+    /// The workloads whose bridge exists on none of their live nodes, each with the bridges there that no workload has.
+    pub missing_bridges: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The ports of listeners, each with the nodes that do not let the policy open it. A port is absent if no node has reported
+    /// on it.
+    pub closed_ports: BTreeMap<u16, Vec<NodeId>>,
 }
 
 /// What the providers of a service or pattern publish.
@@ -76,13 +82,14 @@ impl Document {
             },
             Mention::Services(name) => service_warning(name, "", inventory),
             Mention::Subject(subject) => subject_warning(subject, &self.policy),
-            Mention::Interface(interface) => {
-                interface.objection().map(|reason| format!("{interface}: {reason}"))
-            }
+            Mention::Interface(workload, interface) => match interface.objection() {
+                Some(reason) => Some(format!("{interface}: {reason}")),
+                None => inventory?.bridge_warning(workload, interface),
+            },
             Mention::Nodes(glob) => inventory?.nodes_warning(glob),
             Mention::User(user) => inventory?.user_warning(user),
             Mention::Labels(methods, labels) => inventory?.labels_warning(methods, labels),
-            Mention::Port(port) => port_warning(*port),
+            Mention::Port(port) => port_warning(*port, inventory),
             Mention::Target(service, protocol) => inventory?.target_warning(service, *protocol),
             Mention::AllowedByDefault(service) => inventory?.missing_rule_warning(service),
         }
@@ -158,14 +165,25 @@ fn keys_of(route: &Route) -> Vec<&'static str> {
     keys.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| key).collect()
 }
 
-/// A warning if nodes do not let the policy open `port` by default.
-fn port_warning(port: u16) -> Option<String> {
+/// A warning if `port` is outside the default of `policy_listener_ports`, unless the nodes are known to allow it. The advice
+/// has no `config set` command, which would replace the ports that a node already allows.
+fn port_warning(port: u16, inventory: Option<&Inventory>) -> Option<String> {
     if DEFAULT_PORTS.contains(port) {
         return None;
     }
+    let Some(refusing) = inventory.and_then(|inventory| inventory.closed_ports.get(&port)) else {
+        return Some(format!(
+            "by default, the policy may open only the ports {DEFAULT_PORTS}; choose one of those, or add {port} to \
+             policy_listener_ports on each of the nodes"
+        ));
+    };
+    if refusing.is_empty() {
+        return None;
+    }
+    let nodes: Vec<_> = refusing.iter().map(NodeId::as_str).collect();
     Some(format!(
-        "by default, the policy may open only the ports {DEFAULT_PORTS}; choose one of those, or run on each of the nodes: \
-         p2pctl config set policy_listener_ports '[{port}, {DEFAULT_PORTS}]' --reload"
+        "the policy may not open the port {port} on {}; choose another port, or add it to policy_listener_ports there",
+        nodes.join(", ")
     ))
 }
 
@@ -308,6 +326,16 @@ impl Inventory {
         Some(format!("there is no Unix user {user} on {}; create it, or write its uid", nodes.join(", ")))
     }
 
+    /// A warning if the `interface` of `workload` exists on none of the workload's nodes.
+    fn bridge_warning(&self, workload: &NodeId, interface: &InterfaceGlob) -> Option<String> {
+        let unclaimed = self.missing_bridges.get(workload)?;
+        let advice = match nearest(&interface.to_string(), unclaimed.iter().map(String::as_str)) {
+            Some(similar) => format!("did you mean {similar}?"),
+            None => "check the name, unless its network is yet to be created".to_owned(),
+        };
+        Some(format!("no live node of workload {workload} has a bridge {interface} now; {advice}"))
+    }
+
     /// The labels of each instance that may serve one of `methods`.
     fn instances_of(&self, methods: &Scope) -> Vec<&Labels> {
         let globs: Vec<String> = methods.globs().iter().map(ToString::to_string).collect();
@@ -358,6 +386,8 @@ mod tests {
                 .map(|(name, service)| (ServiceName::or_pattern(name).unwrap(), service))
                 .into(),
             missing_users: [("odrers".to_owned(), vec!["web-1".parse().unwrap()])].into(),
+            missing_bridges: [("billing".parse().unwrap(), ["br-billing".to_owned()].into())].into(),
+            closed_ports: BTreeMap::new(),
         }
     }
 
@@ -384,6 +414,11 @@ mod tests {
             (methods("shop.Payments/pay"), true, "did you mean Pay?"),
             (workload("web1", "orders"), true, "did you mean web-1?"),
             (workload("web-*", "odrers"), true, "no Unix user odrers on web-1"),
+            (
+                "workloads: {billing: {nodes: [web-1], interface: br-biling}}".to_owned(),
+                true,
+                "did you mean br-billing?",
+            ),
             (split("shop.*", "bleu"), true, "did you mean release=blue?"),
             (split("any.Service/*", "bleu"), true, "did you mean release=blue?"),
         ] {

@@ -122,7 +122,8 @@ impl Policies {
         let stored = self.local.gossip.policy().borrow().versions.current.clone();
         let Review { document, refusal, uncovered, warnings: of_providers } =
             self.store.review(text, stored).await?;
-        let Survey { inventory, same_user, silent } = inventory::of(&self.local, &document.policy).await;
+        let Survey { inventory, same_user, name_support, silent } =
+            inventory::of(&self.local, &self.listeners, &document.policy).await;
         let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
         let mut warnings = warnings.map_err(Fault::internal)?;
         warnings.extend(of_providers);
@@ -137,7 +138,15 @@ impl Policies {
                 "Unix users were not checked on {silent} of the members, which did not respond"
             ));
         }
-        Ok(CheckPolicyResponse { warnings, same_user, refusal: refusal.unwrap_or_default(), uncovered })
+        let name_support =
+            name_support.into_iter().map(|(node, support)| (node, i32::from(support))).collect();
+        Ok(CheckPolicyResponse {
+            warnings,
+            same_user,
+            refusal: refusal.unwrap_or_default(),
+            uncovered,
+            name_support,
+        })
     }
 }
 
@@ -246,7 +255,7 @@ impl PolicyService for Policies {
         request: Request<FindUsersRequest>,
     ) -> Result<Response<FindUsersResponse>, Status> {
         from_coordinator(request.extensions())?;
-        Ok(Response::new(inventory::find_users(request.into_inner().names).await))
+        Ok(Response::new(inventory::look_up(request.into_inner(), &self.listeners).await))
     }
 }
 

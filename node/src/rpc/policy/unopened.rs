@@ -15,8 +15,8 @@ use tonic::Status;
 
 /// How long the members have to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit of a member's reason, in characters.
-const REASON_MAX: usize = 200;
+/// The limit of a member's reason, in characters. It leaves room for the longest advice that a node gives.
+const REASON_MAX: usize = 1000;
 
 /// A listener of the policy that a change opens on more nodes.
 struct AddedListener<'a> {
@@ -113,19 +113,18 @@ async fn first_problems(
 fn first_problem(node: &NodeId, added: &[AddedListener<'_>], listed: &[ListenerInfo]) -> Option<String> {
     for AddedListener { entry, .. } in added.iter().filter(|added| added.is_new_on(node)) {
         let Some(info) = listed.iter().find(|info| describes(info, entry)) else { continue };
-        if !info.name_problem.is_empty() && info.problem.is_empty() {
-            return Some(format!(
-                "it cannot resolve {}, which is at {}: {}",
-                truncate(&info.name),
-                entry.listen,
-                truncate(&info.name_problem)
-            ));
-        }
         if !info.problem.is_empty() {
             return Some(format!(
                 "it has not opened the listener {}: {}",
                 entry.described(),
                 truncate(&info.problem)
+            ));
+        }
+        if !info.name_problem.is_empty() && !info.is_address_only {
+            return Some(format!(
+                "it cannot resolve the name of the listener {}: {}",
+                entry.described(),
+                truncate(&info.name_problem)
             ));
         }
     }
@@ -142,7 +141,10 @@ fn describes(info: &ListenerInfo, entry: &PolicyListener) -> bool {
 }
 
 fn truncate(reason: &str) -> String {
-    reason.chars().take(REASON_MAX).collect()
+    match reason.char_indices().nth(REASON_MAX) {
+        Some((end, _)) => format!("{}...", &reason[..end]),
+        None => reason.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -170,7 +172,7 @@ mod tests {
         assert!(added_entries(Some(&after), &before).is_empty());
 
         let added = added_entries(Some(&before), &after);
-        let problem_of = |node: &str, service, problem| {
+        let problem_of = |node: &str, service: &str, problem: &str| {
             first_problem(&node.parse().unwrap(), &added, &listed(service, problem))
         };
         assert_eq!(problem_of("web-1", "db", "in use"), None);
@@ -180,5 +182,26 @@ mod tests {
             Some("it has not opened the listener 127.0.0.1:15432 for db: in use".to_owned())
         );
         assert_eq!(problem_of("web-2", "cache", "in use"), None, "the entry before the change");
+
+        let advice = format!("permission denied; {}", p2p_config::hardening::port_hint(443).unwrap());
+        assert!(problem_of("web-2", "db", &advice).unwrap().ends_with(&advice));
+    }
+
+    #[test]
+    fn a_name_that_is_not_meant_to_resolve_is_no_problem() {
+        let text = "listeners: [{service: db, by_name: true, nodes: [a]}]";
+        let policy = p2p_config::policy::parse(text).unwrap().policy;
+        let problem = |is_address_only| {
+            let [info] = listed("db", "");
+            let listen = policy.listeners[0].listen.to_string();
+            let info =
+                ListenerInfo { listen, name_problem: "no p2p-host".to_owned(), is_address_only, ..info };
+            first_problem(&"a".parse().unwrap(), &added_entries(None, &policy), &[info])
+        };
+        assert_eq!(problem(true), None);
+        assert_eq!(
+            problem(false).unwrap(),
+            "it cannot resolve the name of the listener db.p2p.internal for db: no p2p-host"
+        );
     }
 }

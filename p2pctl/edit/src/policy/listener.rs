@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 impl Draft {
     /// Opens `listener` on the nodes of `workload`. If the policy has the same listener for other nodes, that entry gains the
-    /// nodes.
+    /// nodes. An existing entry also gains the `hosts` and `allowed_origins` of `listener`.
     pub fn listen(&mut self, workload: &NodeId, listener: PolicyListener) -> Result<()> {
         let workload =
             self.policy.workloads.get(workload.as_str()).context("the workload is not declared")?;
@@ -32,15 +32,54 @@ impl Draft {
                 other.protocol.as_str()
             );
         }
-        let missing = globs_not_covered(&desired.nodes, &self.policy.nodes_with(&desired));
+        self.open_on_missing_nodes(&desired)?;
+        self.add_hosts_and_origins(&desired)
+    }
+
+    /// Opens `desired` on those of its nodes that lack it.
+    fn open_on_missing_nodes(&mut self, desired: &PolicyListener) -> Result<()> {
+        let existing = &self.policy.listeners;
+        let missing = globs_not_covered(&desired.nodes, &self.policy.nodes_with(desired));
         if missing.is_empty() {
             return Ok(());
         }
 
         let mut entries = self.get("listeners")?.as_sequence().cloned().unwrap_or_default();
-        match existing.iter().position(|other| other.is_like(&desired)) {
+        match existing.iter().position(|other| other.is_like(desired)) {
             Some(index) => entries[index]["nodes"] = strings(existing[index].nodes.iter().chain(missing)),
-            None => entries.push(new_entry(&desired)),
+            None => entries.push(new_entry(desired)),
+        }
+        self.set("listeners", entries.into())
+    }
+
+    /// Adds the `hosts` and `allowed_origins` of `desired` to each entry that opens it on one of its nodes.
+    fn add_hosts_and_origins(&mut self, desired: &PolicyListener) -> Result<()> {
+        let mut entries = self.get("listeners")?.as_sequence().cloned().unwrap_or_default();
+        let mut is_changed = false;
+        for (entry, existing) in entries.iter_mut().zip(&self.policy.listeners) {
+            if !existing.is_like(desired) || !existing.opens_on_any(&desired.nodes) {
+                continue;
+            }
+            for (key, current, requested) in [
+                ("hosts", &existing.hosts, &desired.hosts),
+                ("allowed_origins", &existing.allowed_origins, &desired.allowed_origins),
+            ] {
+                let added: BTreeSet<_> = requested.iter().filter(|item| !current.contains(item)).collect();
+                if added.is_empty() {
+                    continue;
+                }
+                entry[key] = strings(current.iter().chain(added));
+                is_changed = true;
+                if let Some(nodes) = NameGlob::remainder(&existing.nodes, &desired.nodes) {
+                    self.warnings.push(format!(
+                        "the new `{key}` of the listener {} also apply on {nodes}",
+                        existing.label()
+                    ));
+                }
+            }
+        }
+        if !is_changed {
+            return Ok(());
         }
         self.set("listeners", entries.into())
     }

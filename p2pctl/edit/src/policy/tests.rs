@@ -377,6 +377,26 @@ fn a_listener_is_declared_once_for_all_nodes_that_need_it() {
 }
 
 #[test]
+fn hosts_and_origins_add_up_in_an_existing_listener() {
+    let mut draft = Draft::new(SHOP).unwrap();
+    for (workload, host) in [("shop", "a.example"), ("shop", "a.example"), ("jobs", "b.example")] {
+        let listener = p2p_policy::PolicyListener {
+            hosts: vec![host.to_owned()],
+            allowed_origins: vec!["https://app.example".to_owned()],
+            ..p2p_policy::PolicyListener::at("127.0.0.1:18000".parse().unwrap())
+        };
+        draft.listen(&workload.parse().unwrap(), listener).unwrap();
+    }
+    let [listener] = &draft.policy().listeners[..] else { panic!("{}", draft.text) };
+    assert_eq!(listener.hosts, ["a.example", "b.example"]);
+    assert_eq!(listener.allowed_origins, ["https://app.example"]);
+    assert_eq!(
+        draft.warnings,
+        ["the new `hosts` of the listener 127.0.0.1:18000 also apply on web-* (except web-1)"]
+    );
+}
+
+#[test]
 fn new_nodes_of_a_workload_get_a_warning_of_missing_listeners() {
     let mut draft = Draft::new(SHOP).unwrap();
     listen(&mut draft, "shop", "15432", "db", "tcp").unwrap();

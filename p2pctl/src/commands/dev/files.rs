@@ -144,6 +144,8 @@ struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     ssl_ca_key_file: Option<PathBuf>,
     state_directory: PathBuf,
+    /// Virtual IPs need root, and serve one node on a host.
+    names_on_loopback: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     listen_socket: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,6 +170,7 @@ impl Config {
             ssl_ca_cert_file: plan.certificate("ca"),
             ssl_ca_key_file: is_coordinator.then(|| plan.key("ca")),
             state_directory: plan.state(&node.id),
+            names_on_loopback: true,
             listeners: is_coordinator.then(|| vec![serde_json::json!({"listen": plan.listener})]),
             listen_socket: Some(plan.config(&node.id).with_file_name("node.sock"))
                 .filter(|path| path.as_os_str().len() <= SOCKET_PATH_MAX),
@@ -216,6 +219,19 @@ mod tests {
         let config = fs::read_to_string(larger.config(&larger.last_worker().id)).expect("written");
         assert!(config.contains("port: 9003") && config.contains("coordinator_mode: false"), "{config}");
         assert!(config.contains("127.0.0.1:9001") && !config.contains("ca_key"), "{config}");
+    }
+
+    #[test]
+    fn an_existing_directory_gets_names_on_loopback() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let plan = Plan::new(dir.path(), 1, 9001).expect("a plan");
+        write(&plan).expect("written");
+        let path = plan.config(&plan.last_worker().id);
+        let older = fs::read_to_string(&path).expect("written").replace("names_on_loopback: true\n", "");
+        fs::write(&path, older).expect("ours");
+        assert!(!load(&path).names_on_loopback);
+        write(&plan).expect("written");
+        assert!(load(&path).names_on_loopback);
     }
 
     #[test]

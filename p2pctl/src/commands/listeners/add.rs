@@ -5,7 +5,7 @@
 //! widened. A listener *covers* an address if it accepts that address's connections, as a wildcard does on its port. Two
 //! listeners *overlap* if either covers the other's address.
 
-use super::{KEY, address, await_protocol, policy_listeners, report, target};
+use super::{KEY, address, await_protocol, label, origin, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -24,8 +24,8 @@ use std::net::SocketAddr;
 /// Use it on the host where your client application runs. The application connects to the port without TLS or
 /// a token. Then grant the application access with `p2pctl policy allow`.
 ///
-/// To open a loopback port on many hosts at once, use `p2pctl policy allow --listen` instead. You need
-/// `listeners add` for containers, for --workload, and for ports that the policy may not open.
+/// To serve the clients and containers of many hosts at once, use `p2pctl policy allow --by-name` instead. You
+/// need `listeners add` for --workload, and for addresses and ports that the policy may not open.
 ///
 /// A listener for a TCP or HTTP service leads only to that service. If NAME is a gRPC service, or if you omit
 /// NAME, the listener leads to all gRPC and HTTP services.
@@ -68,11 +68,6 @@ pub(crate) struct AddArgs {
     origins: Vec<WebOrigin>,
     #[command(flatten)]
     edit: ListOptions,
-}
-
-fn origin(text: &str) -> Result<WebOrigin, &'static str> {
-    WebOrigin::parse(text)
-        .ok_or("expected '*', or a scheme, a host and perhaps a port, as in https://app.example")
 }
 
 /// Runs the verb.
@@ -187,7 +182,7 @@ async fn check_policy(
     {
         Some(other) => {
             let message =
-                format!("{} already leads to {}, in the cluster's policy", other.listen, other.target());
+                format!("{} already leads to {}, in the cluster's policy", label(other), other.target());
             Err(Failure::other(message).hint("Choose another port"))
         }
         None => Ok(()),

@@ -4,8 +4,10 @@ mod add;
 mod list;
 mod protocol;
 mod remove;
+mod selector;
 
 pub(super) use protocol::await_protocol;
+pub(super) use selector::Selector;
 
 use crate::{
     commands::config::list_edit::{ListChange, ListOptions},
@@ -14,7 +16,7 @@ use crate::{
     session::Session,
 };
 use clap::Subcommand;
-use p2p_config::{ListenAddress, Listener};
+use p2p_config::{ListenAddress, Listener, origin::WebOrigin};
 use p2p_policy::{PolicyListener, listener_target as target};
 use p2p_proto::v1::{ListenerInfo, ServiceInfo};
 use p2p_types::Protocol;
@@ -43,6 +45,16 @@ pub(super) fn address(text: &str) -> Result<ListenAddress, &'static str> {
     address.ok_or("expected a port from 1 to 65535, localhost:PORT or IP:PORT")
 }
 
+pub(super) fn origin(text: &str) -> Result<WebOrigin, &'static str> {
+    WebOrigin::parse(text)
+        .ok_or("expected '*', or a scheme, a host and perhaps a port, as in https://app.example")
+}
+
+/// What messages call `listener`: its name, or else its address.
+fn label(listener: &Listener) -> String {
+    PolicyListener { name: listener.name.clone(), ..PolicyListener::at(listener.listen) }.label()
+}
+
 /// The listeners that the running node has from the policy. The list is empty if the command does not reload the node, or the
 /// node does not respond: the file can still be edited.
 async fn policy_listeners(options: &ListOptions, session: &Session<'_>) -> Vec<Listener> {
@@ -57,6 +69,7 @@ async fn policy_listeners(options: &ListOptions, session: &Session<'_>) -> Vec<L
 fn listener_of(info: &ListenerInfo) -> Option<Listener> {
     Some(Listener::of_policy(&PolicyListener {
         // An empty name does not parse.
+        name: info.name.parse().ok(),
         namespace: info.namespace.parse().ok(),
         service: info.service.parse().ok(),
         protocol: info.protocol.parse().ok()?,

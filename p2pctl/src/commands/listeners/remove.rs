@@ -1,6 +1,6 @@
 //! `p2pctl listeners remove`
 
-use super::{KEY, address, is_grpc_service, policy_listeners, report, target};
+use super::{KEY, Selector, is_grpc_service, label, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, policy, services},
     error::{Exit, Failure, Outcome},
@@ -9,13 +9,13 @@ use crate::{
 };
 use clap::Args;
 use p2p_config::Listener;
-use p2p_types::{ServiceName, host_name::HostName, namespace::Namespace};
+use p2p_types::{ServiceName, namespace::Namespace};
 use std::net::SocketAddr;
 
 const POLICY_ADVICE: &str =
     "To close a listener of the policy on all its nodes, repeat this command with --policy, as an admin";
 
-/// Closes the listeners of a service, or the listener at an address
+/// Closes the listeners of a service, or the listener at a name or address
 ///
 /// Use it to undo `listeners add`. p2pctl edits the node's configuration file and reloads the node. The node
 /// closes the open connections of the removed listeners. You can safely run the command again.
@@ -34,9 +34,9 @@ pub(crate) struct RemoveArgs {
     /// Name of the service
     #[arg(value_parser = services::parse_name, required_unless_present = "listen")]
     name: Option<ServiceName>,
-    /// Remove only the listener at this PORT, NAME:PORT or IP:PORT
-    #[arg(long, value_name = "ADDRESS", value_parser = socket_address)]
-    listen: Option<SocketAddr>,
+    /// Remove only the listener at this NAME, NAME:PORT, PORT or IP:PORT
+    #[arg(long, value_name = "ADDRESS", value_parser = Selector::parse)]
+    listen: Option<Selector>,
     /// Namespace of the service
     #[arg(long, value_name = "NAME", requires = "name")]
     namespace: Option<Namespace>,
@@ -45,16 +45,6 @@ pub(crate) struct RemoveArgs {
     policy: bool,
     #[command(flatten)]
     edit: ListOptions,
-}
-
-/// Parses `--listen`. In NAME:PORT, the name is a listener's host name, from which its loopback address is derived.
-fn socket_address(text: &str) -> Result<SocketAddr, &'static str> {
-    if let Some((name, port)) = text.split_once(':')
-        && let (Ok(name), Ok(port)) = (name.parse::<HostName>(), port.parse())
-    {
-        return Ok(SocketAddr::new(name.address().into(), port));
-    }
-    Ok(address(text)?.socket)
 }
 
 impl RemoveArgs {
@@ -70,9 +60,9 @@ impl RemoveArgs {
 
     /// Whether the command is to remove `listener`.
     fn selects(&self, listener: &Listener) -> bool {
-        match self.listen {
-            Some(listen) => {
-                listen == listener.listen
+        match &self.listen {
+            Some(selector) => {
+                selector.matches(listener.name.as_ref(), listener.listen)
                     && (self.matches_service(listener) || self.is_shared_listener(listener))
             }
             None => self.matches_service(listener),
@@ -84,7 +74,14 @@ impl RemoveArgs {
 pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let name = args.name.as_ref().map(|name| target(args.namespace.as_ref(), Some(name)));
     if args.policy {
-        return policy::unlisten::run(name.as_deref(), args.listen, args.edit.dry_run, session, output).await;
+        return policy::unlisten::run(
+            name.as_deref(),
+            args.listen.as_ref(),
+            args.edit.dry_run,
+            session,
+            output,
+        )
+        .await;
     }
     let mut edit = args.edit.open(KEY, session).await?;
     let listeners = edit.config.listeners.clone();
@@ -103,7 +100,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         } else if args.is_shared_listener(listener) && args.listen.is_none() {
             shared = Some(listener.listen);
         } else if args.matches_service(listener)
-            && let Some(listen) = args.listen
+            && let Some(Selector::Address(listen)) = args.listen
             && listener.covers(listen)
         {
             let wider = listener.listen;
@@ -123,7 +120,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         && let Some(listener) =
             policy_listeners(&args.edit, session).await.iter().find(|listener| args.selects(listener))
     {
-        let refusal = format!("the listener {} comes from the cluster's policy", listener.listen);
+        let refusal = format!("the listener {} comes from the cluster's policy", label(listener));
         return Err(Failure::other(refusal).hint(POLICY_ADVICE));
     }
     let change = edit.commit(session, output).await?;
@@ -137,7 +134,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         return Ok(Exit::Success);
     }
     let for_service = name.map(|name| format!(" for {name}")).unwrap_or_default();
-    let at_address = args.listen.map(|listen| format!(" at {listen}")).unwrap_or_default();
+    let at_address = args.listen.as_ref().map(|listen| format!(" at {listen}")).unwrap_or_default();
     report(&change, &format!("there is no listener{for_service}{at_address}"), &args.edit, output)?;
     Ok(Exit::Success)
 }
@@ -153,7 +150,7 @@ fn state_with_policy(removed: &[SocketAddr], remaining: &[Listener]) -> String {
         }
     }
     for listener in remaining.iter().filter(|listener| !removed.contains(&listener.listen)) {
-        parts.push(format!("the policy has the listener {}", listener.listen));
+        parts.push(format!("the policy has the listener {}", label(listener)));
     }
     parts.join("; ")
 }

@@ -5,7 +5,7 @@
 //! one rule decides.
 
 use super::{
-    check,
+    check, connect,
     edit::{EditOptions, refused_edit},
     listen, methods, providers,
 };
@@ -15,7 +15,7 @@ use crate::{
     session::Session,
 };
 use clap::Args;
-use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob};
+use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, PolicyListener};
 use p2p_types::{NodeId, Protocol, scope::MethodGlob};
 use p2pctl_edit::policy::{Declaration, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use std::{cell::RefCell, collections::BTreeSet};
@@ -32,10 +32,10 @@ const NAMED_MAX: usize = 8;
 /// take its calls. By default, those are the members that announce the service now. To add a node later,
 /// run the command with only --providers.
 ///
-/// With --by-name, clients on every node of the workload can connect to the service by its name. With
-/// --listen, they connect to a port of localhost instead. Both include nodes that join later. If a node
-/// cannot open the port or resolve the name, the change still applies. The output names that node, and the
-/// exit code is 6.
+/// With --by-name, clients on every node of the workload can connect to the service by its name, on any port.
+/// So can the containers on the workload's --interface. With --listen, clients on the host connect to a port
+/// of localhost instead. Both include nodes that join later. If a node cannot open the port or resolve the
+/// name, the change still applies. The output names that node, and the exit code is 6.
 ///
 /// Comments and other rules are preserved. Running the command a second time changes nothing.
 #[derive(Debug, Args)]
@@ -44,9 +44,12 @@ Examples:
   p2pctl policy allow db.orders --workload shop --user shop --nodes 'web-*'
   # Let these nodes provide the service, too
   p2pctl policy allow db.orders --providers 'db-*' --dry-run
-  # Let its clients connect to db.orders.p2p.internal:18001
+  # Let its clients and containers connect to db.orders.p2p.internal
+  p2pctl policy allow db.orders --workload shop --interface br-shop \\
+      --by-name --protocol tcp --dry-run
+  # Print the DNS record for a name of your own
   p2pctl policy allow db.orders --workload shop --by-name \\
-      --protocol tcp --dry-run
+      --host db.internal --protocol tcp --dry-run
   p2pctl policy allow shop-api/GET --workload cron --nodes web-1 \\
       --providers 'api-*' --dry-run
   p2pctl policy allow db.orders --caller admin --dry-run")]
@@ -62,8 +65,8 @@ pub(crate) struct AllowArgs {
     /// be repeated
     #[arg(long = "caller", value_name = "CALLER")]
     callers: Vec<Allow>,
-    /// Unix user name or uid of the workload. Omit this option for containers, or for a listener that has a
-    /// `workload`
+    /// Unix user name or uid of the workload. Omit this option if the workload has only containers, or for a
+    /// listener that has a `workload`
     #[arg(long, requires = "workload")]
     user: Option<String>,
     /// Network bridge of the workload's containers, such as br-shop. The name may end in *
@@ -92,6 +95,7 @@ pub(crate) struct AllowArgs {
 
 /// Runs the verb.
 pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output) -> Outcome {
+    args.listener.check()?;
     let named = Methods { glob: args.service.clone(), protocol: args.protocol };
     // The listener that the edit has added. The edit runs again after a conflict, and its last run decides.
     let listener = RefCell::new(None);
@@ -124,11 +128,42 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     if !args.entries().is_empty() {
         output.note(&other_callers_note(&draft, &named, &args.entries()));
     }
-    let has_next_step = args.edit.print_next_step(output);
-    if !has_next_step && let Some(workload) = &args.workload {
-        output.note(&listen::how_to_connect(&draft, workload, &args.service, listener.take().as_ref()));
-    }
+    let added = listener.take();
+    print_how_to_connect(args, &draft, added.as_ref(), session, output).await;
+    args.edit.print_next_step(output);
     Ok(exit)
+}
+
+/// Prints where the workload's clients reach the service, or how to open a listener. `added` is the listener of this command.
+async fn print_how_to_connect(
+    args: &AllowArgs,
+    draft: &Draft,
+    added: Option<&PolicyListener>,
+    session: &Session<'_>,
+    output: &Output,
+) {
+    let policy = draft.policy();
+    let Some(name) = &args.workload else { return };
+    let Some(workload) = policy.workloads.get(name.as_str()) else { return };
+    let is_applied = args.edit.file.is_none() && !args.edit.dry_run;
+    let Some(listener) = added.or_else(|| connect::existing_listener(policy, workload, &args.service)) else {
+        if is_applied {
+            output.note(
+                "If the workload's nodes have no listener for it yet, repeat this command with --by-name.",
+            );
+        }
+        return;
+    };
+    let mut by_support = connect::NodesBySupport::new();
+    if is_applied {
+        if listener.name.is_some() {
+            by_support = connect::name_support(draft, workload, session, output).await;
+        }
+        output.note(&connect::address_note(workload, listener, &by_support));
+    }
+    for note in connect::resolution_notes(workload, listener, args.listener.hosts(), &by_support) {
+        output.note(&note);
+    }
 }
 
 impl AllowArgs {

@@ -27,8 +27,8 @@ pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Use it before a review, or in CI. You do not need a running node. The command reports the same errors as
 /// `policy apply`, with line numbers, and warns about likely mistakes.
 ///
-/// If p2pctl can connect to a cluster as an admin, it also warns about services, nodes, users and labels that
-/// do not exist in the cluster.
+/// If p2pctl can connect to a cluster as an admin, it also warns about services, nodes, users, bridges and
+/// labels that do not exist in the cluster.
 ///
 /// A cluster rejects a policy that newly names a service without an entry in `providers`. Without a cluster,
 /// the command cannot tell which services are new, so it warns about all that lack an entry.

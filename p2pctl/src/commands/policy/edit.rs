@@ -75,16 +75,15 @@ impl EditOptions {
         }
     }
 
-    /// Prints what is left to do before the edit takes effect. Returns false if nothing is left.
-    pub(super) fn print_next_step(&self, output: &Output) -> bool {
+    /// Prints what is left to do before the edit takes effect, if anything.
+    pub(super) fn print_next_step(&self, output: &Output) {
         match &self.file {
             _ if self.dry_run => output.note("Nothing was changed. Next: repeat this without --dry-run."),
             Some(path) => {
                 output.note(&format!("Next: p2pctl policy apply {}", quoted(&path.to_string_lossy())))
             }
-            None => return false,
+            None => {}
         }
-        true
     }
 
     async fn edit_file(

@@ -1,30 +1,27 @@
-//! The options `--listen` and `--by-name` of `p2pctl policy allow`.
+//! The options of `p2pctl policy allow` that add a listener.
 //!
-//! Both add a listener to the policy, which each node of the workload then opens on loopback. A TCP or HTTP listener leads to one
-//! service, and a gRPC listener to all services of a namespace, so the service's protocol must be found first. `is_file` means
-//! that the command edits a file (`--file`), and so should work without a cluster.
+//! `--by-name` and `--listen` add a listener to the policy, which each node of the workload then opens. A TCP or HTTP listener
+//! leads to one service, and a gRPC listener to all services of a namespace, so the service's protocol must be found first.
+//! `is_file` means that the command edits a file (`--file`), and so should work without a cluster.
 
-use super::{edit::refused_edit, methods};
+use super::{connect::command_for_containers, edit::refused_edit, methods};
 use crate::{
     commands::listeners,
     error::{Exit, Failure},
-    output::quoted,
     session::Session,
 };
 use clap::Args;
-use p2p_config::ListenAddress;
-use p2p_policy::{NameGlob, PolicyListener};
-use p2p_types::{
-    NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace, scope::MethodGlob,
-};
-use p2pctl_edit::policy::{Draft, Methods, comma_separated};
+use p2p_config::{ListenAddress, origin::WebOrigin, policy::parse_host};
+use p2p_policy::PolicyListener;
+use p2p_types::{NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace};
+use p2pctl_edit::policy::{Draft, Methods};
 use std::net::SocketAddr;
 
 /// The options that add a listener.
 #[derive(Debug, Args)]
 pub(super) struct ListenOptions {
-    /// Let the workload's clients connect to SERVICE.p2p.internal:18001. All gRPC services share the name
-    /// grpc.p2p.internal
+    /// Let the workload's clients connect to SERVICE.p2p.internal, on any port and also from containers. All
+    /// gRPC services share the name grpc.p2p.internal
     #[arg(long, requires = "workload")]
     by_name: bool,
     /// Port to open on the workload's nodes: PORT, or a loopback address and port. By default, nodes accept
@@ -34,12 +31,44 @@ pub(super) struct ListenOptions {
     /// Namespace that the listener of a gRPC service leads to. By default, that of the registered service
     #[arg(long, value_name = "NAME", requires = "workload")]
     namespace: Option<Namespace>,
+    /// Your own name for the service, such as db.internal; may be repeated. An HTTP or gRPC listener accepts
+    /// it in the Host header, in addition to its previous names. With --by-name, the output has its DNS record
+    #[arg(long = "host", value_name = "NAME", value_parser = parse_host, requires = "workload")]
+    hosts: Vec<String>,
+    /// Also allow web pages from this origin to call the HTTP service (CORS); may be repeated. For example,
+    /// `https://app.example`, or '*' for all origins
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = listeners::origin, requires = "workload")]
+    origins: Vec<WebOrigin>,
 }
 
 impl ListenOptions {
     /// Whether the options request a listener.
     pub(super) fn are_given(&self) -> bool {
         self.by_name || self.listen.is_some()
+    }
+
+    /// Fails if an option describes a listener, but none is requested.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        if !self.are_given() && (!self.hosts.is_empty() || !self.origins.is_empty()) {
+            return Err(Failure::usage("--host and --allow-origin need --by-name or --listen"));
+        }
+        Ok(())
+    }
+
+    /// The user's own names for the service.
+    pub(super) fn hosts(&self) -> &[String] {
+        &self.hosts
+    }
+
+    /// Fails if an option can have no effect on the listener of the TCP service `target`.
+    fn check_for_tcp(&self, target: &str) -> Result<(), Failure> {
+        if !self.origins.is_empty() {
+            return Err(Failure::usage(format!("--allow-origin is for HTTP, and {target} speaks tcp")));
+        }
+        if !self.hosts.is_empty() && !self.by_name {
+            return Err(Failure::usage(format!("{target} speaks tcp, so --host needs --by-name")));
+        }
+        Ok(())
     }
 
     /// The address of a listener with this `name`.
@@ -105,16 +134,21 @@ pub(super) async fn add(
         })?);
     }
     let ListenAddress { socket, is_localhost } = options.address(name.as_ref())?;
-    let listener =
+    let mut listener =
         PolicyListener { is_localhost, name, namespace, service, protocol, ..PolicyListener::at(socket) };
+    // TCP has no Host header, and nodes refuse a policy in which a TCP listener has `hosts`.
+    if protocol == Protocol::Tcp {
+        options.check_for_tcp(&target)?;
+    } else {
+        listener.hosts.clone_from(&options.hosts);
+        listener.allowed_origins = options.origins.iter().map(ToString::to_string).collect();
+    }
     draft.listen(workload, listener.clone()).map_err(refused_edit)?;
     let declared = draft.policy().workloads.get(workload.as_str());
-    if declared.is_some_and(|workload| workload.interface.is_some()) {
-        let port = if options.by_name { "PORT".to_owned() } else { socket.port().to_string() };
+    if !options.by_name && declared.is_some_and(|workload| workload.interface.is_some()) {
         draft.warnings.push(format!(
-            "containers cannot reach {}; for them, run on each host: {}",
-            listener.authority(),
-            command_for_containers(&target, &port)
+            "containers cannot reach {socket}; for them, use --by-name instead of --listen, or run on each host: {}",
+            command_for_containers(&target, &socket.port().to_string())
         ));
     }
     Ok(listener)
@@ -176,44 +210,4 @@ async fn protocol(
         }
         Err(failure) => Err(failure),
     }
-}
-
-fn command_for_containers(service: &str, port: &str) -> String {
-    format!("p2pctl listeners add {} --listen 0.0.0.0:{port}", quoted(service))
-}
-
-/// Where the clients of `workload` reach `methods`, or how to open a port for that. `given` is the listener of this command.
-pub(super) fn how_to_connect(
-    draft: &Draft,
-    workload: &NodeId,
-    methods: &MethodGlob,
-    given: Option<&PolicyListener>,
-) -> String {
-    let policy = draft.policy();
-    let declared = policy.workloads.get(workload.as_str());
-    let nodes = declared.map_or(&[][..], |workload| &workload.nodes);
-    let service = methods::service(methods).unwrap_or_else(|| "SERVICE".to_owned());
-    if given.is_none() && declared.is_some_and(|workload| workload.interface.is_some()) {
-        return format!(
-            "If the workload's nodes have no listener for it yet, run there: {}",
-            command_for_containers(&service, "PORT")
-        );
-    }
-    let is_on_all_nodes =
-        |listener: &PolicyListener| NameGlob::remainder(nodes, &policy.nodes_with(listener)).is_none();
-    let existing =
-        policy.listeners.iter().find(|listener| listener.target() == service && is_on_all_nodes(listener));
-    let Some(listener) = given.or(existing) else {
-        return "If the workload's nodes have no listener for it yet, repeat this command with --by-name."
-            .to_owned();
-    };
-    let namespace = match &listener.namespace {
-        Some(name) => format!(", which leads to the namespace {name}"),
-        None => String::new(),
-    };
-    format!(
-        "On {}, clients connect to {}{namespace}. `p2pctl doctor` reports a node that cannot open the port.",
-        comma_separated(nodes),
-        listener.authority()
-    )
 }

@@ -3,6 +3,7 @@
 mod allow;
 mod apply;
 mod check;
+mod connect;
 mod default;
 mod diff;
 mod disallow;

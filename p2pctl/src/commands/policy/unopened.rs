@@ -18,6 +18,7 @@ pub(super) fn warn(after: &PolicyInfo, output: &Output) {
         ));
     }
     output.note(
-        "The change is applied. Fix the cause on each of those hosts and run `p2pctl config reload` there, or choose another port.",
+        "The change is applied. Fix the cause on each of those hosts, and run `p2pctl config reload` there. If the cause \
+         is a port, you can choose another port instead.",
     );
 }
