@@ -76,6 +76,8 @@ doc=$share/doc/p2p-node
 install -D -m 0755 -t "$tree/usr/bin" "$node" "$bin/p2pctl"
 strip "$tree/usr/bin/p2p-node" "$tree/usr/bin/p2pctl"
 install -D -m 0644 -t "$tree/usr/lib/systemd/system" deploy/systemd/*.service deploy/systemd/*.socket
+install -D -m 0644 -t "$tree/usr/lib/systemd/network" deploy/network/00-p2p-names.network
+install -D -m 0644 -t "$tree/usr/lib/NetworkManager/conf.d" deploy/network/p2p-names.conf
 install -D -m 0644 deploy/systemd/p2p-node.sysusers.conf "$tree/usr/lib/sysusers.d/p2p-node.conf"
 install -D -m 0644 deploy/systemd/p2p-node.tmpfiles.conf "$tree/usr/lib/tmpfiles.d/p2p-node.conf"
 install -D -m 0644 deploy/package/logrotate "$tree/etc/logrotate.d/p2p-node"
@@ -143,8 +145,8 @@ Version: $version
 Architecture: $(dpkg --print-architecture)
 Maintainer: The P2P Core authors <p2p-core@localhost>
 Installed-Size: $(du -sk "$deb/usr" "$deb/lib" | awk '{ sum += $1 } END { print sum }')
-Depends: libc6 (>= $glibc), libgcc-s1, systemd (>= 247)
-Recommends: ca-certificates, nftables
+Depends: libc6 (>= $glibc), libgcc-s1, systemd (>= 247), iproute2, nftables
+Recommends: ca-certificates
 Suggests: logrotate
 Section: net
 Priority: optional

@@ -15,8 +15,9 @@ Release: 1
 Summary: %{p2p_summary}
 License: Apache-2.0
 Requires: systemd >= 247
+Requires: iproute
+Requires: nftables
 Recommends: ca-certificates
-Recommends: nftables
 Suggests: logrotate
 
 %description
@@ -31,14 +32,24 @@ cp -a %{p2p_tree}/. %{buildroot}
 # The argument is the number of versions that remain. In an upgrade, the new one has already restarted the node.
 [ "$1" = 0 ] || exit 0
 # rpm has no purge that would remove the unit's links later. Disabling needs no running systemd.
-systemctl --no-reload disable p2p-node.service
+systemctl --no-reload disable p2p-node.service p2p-names.service
 if [ -d /run/systemd/system ]; then
-    systemctl stop p2p-node.service
+    systemctl stop p2p-node.service p2p-names.service
 fi
 # A read-only /etc/hosts must not prevent the removal.
 p2pctl p2p-host --undo || :
 
 %postun
+# The link leads nowhere if the unit was masked, or after a downgrade to a release before 0.12.0. After a downgrade, the route
+# stays until a reboot, for clients that still have a virtual IP.
+link=/etc/systemd/system/sysinit.target.wants/p2p-names.service
+if [ -L "$link" ] && [ ! -e "$link" ]; then
+    rm -f "$link"
+    if [ -d /run/systemd/system ]; then
+        systemctl stop p2p-names.service || :
+        systemctl daemon-reload
+    fi
+fi
 # Configuration, certificates and state are kept: they may include the only copy of the CA's key.
 [ "$1" = 0 ] || exit 0
 # systemctl does not disable a masked unit, whose link now leads nowhere.

@@ -5,7 +5,7 @@
 #   scripts/lib/hosts.sh P2PCTL COMMAND...
 #
 # Each host has its own ports, /etc, /media, /root, /run and /var/lib. Installed are the program P2PCTL, p2p-node, a systemctl
-# that knows only this service, and an ssh that runs commands on worker-1. This takes no root, and the kernel removes all
+# that runs only this service, and an ssh that runs commands on worker-1. This takes no root, and the kernel removes all
 # processes, files and links when COMMAND ends, however it ends. Exits with 77 where hosts cannot be simulated, and says why.
 #
 # With HOSTS_KIND=ipv6 the hosts have only IPv6 addresses, with HOSTS_KIND=without-systemd no systemd.
@@ -46,6 +46,15 @@ case ${0##*/} in
         for word; do
             case $word in
                 "$unit") ;;
+                # This unit can be enabled and disabled, but runs nothing.
+                p2p-names.service)
+                    case $1 in
+                        enable) touch /run/names-enabled ;;
+                        disable) rm -f /run/names-enabled ;;
+                        is-enabled) [ -e /run/names-enabled ] || exit 1 ;;
+                    esac
+                    exit 0
+                    ;;
                 *.service | *.socket) echo "systemctl: $word is not simulated" >&2 && exit 2 ;;
             esac
         done

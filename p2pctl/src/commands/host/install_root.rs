@@ -77,9 +77,14 @@ impl InstallRoot {
         IdentityFiles { cert, key, ca_cert, ca_key }
     }
 
+    /// Whether `program` is installed where units find it.
+    pub(super) fn has_program(&self, program: &str) -> bool {
+        PROGRAM_DIRECTORIES.iter().any(|directory| self.at(directory).join(program).is_file())
+    }
+
     /// Fails unless the daemon is installed where the unit finds it.
     pub(super) fn require_daemon(&self) -> Result<(), Failure> {
-        if PROGRAM_DIRECTORIES.iter().any(|directory| self.at(directory).join("p2p-node").is_file()) {
+        if self.has_program("p2p-node") {
             return Ok(());
         }
         let beside_p2pctl = std::env::current_exe().ok().map(|exe| exe.with_file_name("p2p-node"));

@@ -4,7 +4,7 @@
 //! request in the state directory, and the node then announces at its stop that it will not return.
 
 use super::{
-    HostOptions, certificates, helper,
+    HostOptions, certificates, guard, helper,
     install_root::{CERTIFICATES, CONFIG_DIRECTORY, CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     last_provider,
     options::NodeOptions,
@@ -30,7 +30,8 @@ use std::{fs, path::PathBuf};
 /// for confirmation, the command names the services that no other host serves.
 ///
 /// The node's configuration, certificates and state are kept unless you pass --purge. To bring the node back,
-/// run `systemctl enable --now p2p-node`.
+/// run `systemctl enable --now p2p-node`. Then repeat `p2pctl init` or `p2pctl join`, which restores
+/// p2p-names.service.
 ///
 /// Running `leave` a second time changes nothing.
 #[derive(Debug, Args)]
@@ -88,9 +89,9 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
     // 1. Disable the unit and stop the node, which leaves the cluster after finishing the calls in flight.
     let manager = ServiceManager::of(install_root);
     if manager != ServiceManager::Unsupported {
-        let enabled = service::is_enabled(install_root).await?;
+        let enabled = service::is_enabled(install_root, UNIT).await?;
         if enabled && !steps.dry_run() {
-            service::disable(install_root).await?;
+            service::disable(install_root, UNIT).await?;
         }
         steps.record_change_if("unit", enabled, format!("{UNIT}: disabled"))?;
     }
@@ -104,9 +105,12 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
         if is_running { "out of the cluster, and stopped" } else { "not running" },
     )?;
 
-    // 2. What `p2p-host` has changed for the node.
+    // 2. What the guard and `p2p-host` have changed for the node. The guard goes first, or it could add its route again.
+    if manager != ServiceManager::Unsupported {
+        guard::remove(install_root, manager, steps).await?;
+    }
     if install_root.is_this_host() && helper::undo(steps.dry_run())? {
-        steps.changed("host", "the names in /etc/hosts and the nftables table removed")?;
+        steps.changed("host", "the names in /etc/hosts, their routes and the nftables table removed")?;
     }
 
     // 3. The files.

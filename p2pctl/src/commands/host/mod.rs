@@ -9,6 +9,7 @@
 //! | [`certificates`] | the node's certificate: the existing one, or one from a new CA |
 //! | [`coordinator`] | the connection to the coordinator of a join token, checked step by step |
 //! | [`diagnosis`] | why the node does not run, or would not start |
+//! | [`guard`] | `p2p-names.service` and the files for network managers, which protect the virtual IPs of names |
 //! | `impersonate` | root's checks with the rights of the node's user |
 //! | [`last_provider`] | the warning of `leave` about services that only this host serves |
 //! | [`proxy`] | the HTTP proxy of an outbound-only node |
@@ -28,6 +29,7 @@
 mod certificates;
 mod coordinator;
 mod diagnosis;
+mod guard;
 pub(crate) mod helper;
 #[cfg(target_os = "linux")]
 mod impersonate;

@@ -10,9 +10,9 @@ use rustix::{
     process::{Pid, Signal},
 };
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File, Permissions, TryLockError},
     io::{self, Read as _},
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
     process::{Output, Stdio},
     time::Duration,
@@ -42,7 +42,7 @@ const LOGROTATE_TEXT: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package/logrotate"));
 const LOGROTATE_FILE: &str = "/etc/logrotate.d/p2p-node";
 /// The search path for units (`systemd.unit(5)`).
-const UNIT_DIRECTORIES: [&str; 5] = [
+pub(super) const UNIT_DIRECTORIES: [&str; 5] = [
     LOCAL_UNIT_DIRECTORY,
     "/run/systemd/system",
     "/usr/local/lib/systemd/system",
@@ -110,18 +110,32 @@ pub(super) fn install_unit(install_root: &InstallRoot, dry_run: bool) -> Result<
     Ok(true)
 }
 
-/// Writes a new file, and its directory if that is missing.
-fn create(path: &Path, text: &str) -> Result<(), Failure> {
+/// Writes a new file, and its directory if that is missing. Whatever the umask, every user can read both, because
+/// systemd-networkd does not run as root.
+pub(super) fn create(path: &Path, text: &str) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::other(format!("cannot write {}: {error}", path.display()));
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).map_err(failed)?;
+        create_directory(directory).map_err(failed)?;
     }
-    files::create(path, text).map_err(failed)
+    files::create(path, text).map_err(failed)?;
+    fs::set_permissions(path, Permissions::from_mode(0o644)).map_err(failed)
 }
 
-/// Whether the unit is started at boot.
-pub(super) async fn is_enabled(install_root: &InstallRoot) -> Result<bool, Failure> {
-    Ok(systemctl(install_root, &["is-enabled", "--quiet", UNIT]).await?.status.success())
+/// Creates a directory and its missing parents. Existing directories keep their modes.
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if directory.exists() {
+        return Ok(());
+    }
+    if let Some(parent) = directory.parent() {
+        create_directory(parent)?;
+    }
+    fs::create_dir(directory)?;
+    fs::set_permissions(directory, Permissions::from_mode(0o755))
+}
+
+/// Whether `unit` is started at boot.
+pub(super) async fn is_enabled(install_root: &InstallRoot, unit: &str) -> Result<bool, Failure> {
+    Ok(systemctl(install_root, &["is-enabled", "--quiet", unit]).await?.status.success())
 }
 
 /// Whether the unit is running.
@@ -135,19 +149,36 @@ pub(super) async fn is_up(install_root: &InstallRoot) -> Result<bool, Failure> {
     Ok(matches!(state.trim_ascii(), b"active" | b"activating" | b"reloading"))
 }
 
-/// Enables the unit, so that it is started at boot.
-pub(super) async fn enable(install_root: &InstallRoot) -> Result<(), Failure> {
-    require_success(systemctl(install_root, &["enable", "--quiet", UNIT]).await?, "enabled")
+/// Enables `unit`, so that it is started at boot.
+pub(super) async fn enable(install_root: &InstallRoot, unit: &str) -> Result<(), Failure> {
+    require_success(systemctl(install_root, &["enable", "--quiet", unit]).await?, unit, "enabled")
 }
 
-/// Disables the unit, so that it is no longer started at boot.
-pub(super) async fn disable(install_root: &InstallRoot) -> Result<(), Failure> {
-    require_success(systemctl(install_root, &["disable", "--quiet", UNIT]).await?, "disabled")
+/// Disables `unit`, so that it is no longer started at boot.
+pub(super) async fn disable(install_root: &InstallRoot, unit: &str) -> Result<(), Failure> {
+    require_success(systemctl(install_root, &["disable", "--quiet", unit]).await?, unit, "disabled")
+}
+
+/// Makes systemd read the files of all units again, after a change of `unit`.
+pub(super) async fn reload_units(install_root: &InstallRoot, unit: &str) -> Result<(), Failure> {
+    require_success(systemctl(install_root, &["daemon-reload"]).await?, unit, "read by systemd")
+}
+
+/// Starts `unit`, also if it is active already.
+pub(super) async fn restart(install_root: &InstallRoot, unit: &str) -> Result<(), Failure> {
+    require_success(systemctl(install_root, &["restart", unit]).await?, unit, "started")
+}
+
+/// Makes `unit` inactive, whether it is active or has failed. Both commands fail harmlessly for an unknown unit.
+pub(super) async fn reset(install_root: &InstallRoot, unit: &str) -> Result<(), Failure> {
+    systemctl(install_root, &["stop", unit]).await?;
+    systemctl(install_root, &["reset-failed", unit]).await?;
+    Ok(())
 }
 
 /// Starts the unit, and returns when the node is serving.
 pub(super) async fn start(install_root: &InstallRoot) -> Result<(), Failure> {
-    require_success(systemctl(install_root, &["daemon-reload"]).await?, "read by systemd")?;
+    reload_units(install_root, UNIT).await?;
     // After several failed starts, systemd refuses more until they are reset. This fails harmlessly if there were none.
     systemctl(install_root, &["reset-failed", UNIT]).await?;
     let started = with_progress("starting the node", systemctl(install_root, &["start", UNIT])).await?;
@@ -171,16 +202,16 @@ pub(super) async fn stop(install_root: &InstallRoot) -> Result<(), Failure> {
     if output.status.code() == Some(NO_SUCH_UNIT) {
         return Ok(());
     }
-    require_success(output, "stopped")
+    require_success(output, UNIT, "stopped")
 }
 
 /// Fails unless systemctl has succeeded. `action` completes "the unit could not be".
-fn require_success(output: Output, action: &str) -> Result<(), Failure> {
+fn require_success(output: Output, unit: &str, action: &str) -> Result<(), Failure> {
     if output.status.success() {
         return Ok(());
     }
     let reason = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(Failure::other(format!("{UNIT} could not be {action}: {reason}")))
+    Err(Failure::other(format!("{unit} could not be {action}: {reason}")))
 }
 
 async fn systemctl(install_root: &InstallRoot, arguments: &[&str]) -> Result<Output, Failure> {

@@ -3,7 +3,7 @@
 //! The *install root* is the file system that is set up: that of this host, or of another, such as an image.
 
 use super::{
-    HostOptions, certificates,
+    HostOptions, certificates, guard,
     install_root::{CERTIFICATES, CONFIG_DIRECTORY, CONFIG_FILE, InstallRoot, STATE_DIRECTORY},
     rights::{Owners, USER},
     service::{self, NodeProcess, ServiceManager, UNIT},
@@ -172,11 +172,12 @@ impl<'a> Setup<'a> {
         if self.manager == ServiceManager::Unsupported {
             return Ok(NodeProcess::find(&self.install_root)?.is_some());
         }
+        guard::install(&self.install_root, self.manager, &mut self.steps).await?;
         let is_newly_installed = service::install_unit(&self.install_root, dry_run)?;
         // A new unit is neither enabled nor active, and after a dry run it does not even exist, so systemd is not asked.
-        let enabled = !is_newly_installed && service::is_enabled(&self.install_root).await?;
+        let enabled = !is_newly_installed && service::is_enabled(&self.install_root, UNIT).await?;
         if !enabled && !dry_run {
-            service::enable(&self.install_root).await?;
+            service::enable(&self.install_root, UNIT).await?;
         }
         self.steps.record_change_if("unit", !enabled, format!("{UNIT}: enabled"))?;
         // systemd runs only once this file system is booted, so the unit can be enabled, but not started.

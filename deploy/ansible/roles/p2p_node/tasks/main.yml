@@ -6,6 +6,9 @@
                                    hostvars[item].p2p_node_listeners | default([])) | length }}
   loop: "{{ p2p_node_hosts if p2p_node_table and p2p_node_is_first_of_play else [] }}"
 
+- name: Install the programs that names need
+  ansible.builtin.import_tasks: tools.yml
+
 - name: Install or upgrade the Debian package
   ansible.builtin.import_tasks: package.yml
   when: p2p_node_package | length > 0 and not p2p_node_package.endswith('.rpm')
