@@ -7,7 +7,6 @@ import hashlib
 import itertools
 import json
 import os
-import socket
 import sys
 import threading
 import time
@@ -32,9 +31,9 @@ from credentials import DATABASE_URL, PASSWORD
 
 # A machine without a node has no names, and uses the ports of `services connect`.
 HAS_NODE = Path("/etc/p2p/node.yaml").exists()
-GRPC = "grpc.p2p.internal:18001" if HAS_NODE else "127.0.0.1:18000"
-CACHE = ("db.cache.p2p.internal", 18001) if HAS_NODE else ("127.0.0.1", 16379)
-API = "shop-api.p2p.internal", 18001
+GRPC = "grpc.p2p.internal" if HAS_NODE else "127.0.0.1:18000"
+CACHE = ("db.cache.p2p.internal", 6379) if HAS_NODE else ("127.0.0.1", 16379)
+API = "shop-api.p2p.internal"
 TIMEOUT = 10
 # Longer than a certificate lasts.
 LONG_DELAY = 65
@@ -85,7 +84,7 @@ def cache() -> Connection:
 
 
 def http(verb: str, path: str, size: int = 32, timeout: float = TIMEOUT) -> Connection:
-    with HTTPConnectionPool(*API, timeout=timeout, retries=False) as pool:
+    with HTTPConnectionPool(API, timeout=timeout, retries=False) as pool:
         while True:
             body = os.urandom(size // 2).hex().encode()
             response = pool.request(verb, path, body=body or None)
@@ -95,7 +94,7 @@ def http(verb: str, path: str, size: int = 32, timeout: float = TIMEOUT) -> Conn
 
 
 def websocket() -> Connection:
-    with connect("ws://shop-api.p2p.internal/", sock=socket.create_connection(API)) as connection:
+    with connect(f"ws://{API}/") as connection:
         while True:
             connection.send("host?")
             yield connection.recv(TIMEOUT)

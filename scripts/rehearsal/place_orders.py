@@ -4,6 +4,6 @@ import sys
 
 import grpc
 
-with grpc.insecure_channel("grpc.p2p.internal:18001") as channel:
+with grpc.insecure_channel("grpc.p2p.internal") as channel:
     place = channel.unary_unary("/shop.Orders/Place")
     print(sum(place.future(b"", timeout=1).exception() is not None for _ in range(int(sys.argv[1]))))
