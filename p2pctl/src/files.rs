@@ -76,15 +76,17 @@ pub(crate) fn rewrite(target: &Path, text: &str, metadata: &Metadata) -> io::Res
 }
 
 /// Replaces the content of a file of the system, and keeps its owner, mode, ACL and SELinux label. That is atomic unless the file
-/// is a mount point, as `/etc/hosts` is in a container. Fails if the file's content is no longer `before`.
+/// is a mount point, as `/etc/hosts` is in a container. Fails if the file's content is no longer `before`, or if another program
+/// has it open for writing.
 pub(crate) fn rewrite_system_file(target: &Path, before: &[u8], content: &[u8]) -> io::Result<()> {
     let publish = |temporary: &Path| {
         let mut label = vec![0; ACL_MAX];
         if let Ok(length) = getxattr(target, SELINUX_LABEL, &mut label[..]) {
             setxattr(temporary, SELINUX_LABEL, &label[..length], XattrFlags::empty())?;
         }
-        // Other programs take no lock, and may have changed the file while the temporary file was synced.
-        if fs::read(target)? != before {
+        // Other programs take no lock, and may have changed the file while the temporary file was synced. A program that still
+        // has it open, as in `generate > FILE`, would go on writing into the replaced file.
+        if p2p_heap::has_writer(File::open(target)?) || fs::read(target)? != before {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "another program is changing it"));
         }
         fs::rename(temporary, target)

@@ -6,6 +6,7 @@
 
 use super::{Config, SeedAddress, SeedHost, resolve::resolve};
 use futures_util::future::join_all;
+use p2p_types::host_name::HOST_IP;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// An address of the documentation range (RFC 5737), which no host has: the route to it reveals the source address of the
@@ -85,7 +86,7 @@ pub fn route_sources(others: &[SocketAddr]) -> Vec<IpAddr> {
     others.iter().copied().chain([NOWHERE, NOWHERE_V6]).filter_map(source_towards).collect()
 }
 
-/// The addresses of all interfaces, whether they are running or not.
+/// The addresses of all interfaces, whether they are running or not, except [`HOST_IP`].
 ///
 /// # Errors
 ///
@@ -100,6 +101,8 @@ pub fn interface_addresses() -> std::io::Result<Vec<IpAddr>> {
             addresses.push(IpAddr::V6(v6.ip()));
         }
     }
+    // That address exists only while the node has names, and leads only to them.
+    addresses.retain(|ip| *ip != HOST_IP);
     Ok(addresses)
 }
 
@@ -123,7 +126,7 @@ fn dialable_interface_address(listening: SocketAddr) -> Option<IpAddr> {
             dialable.push(IpAddr::V6(v6.ip()));
         }
     }
-    dialable.into_iter().filter(|ip| !ip.is_loopback()).min_by_key(IpAddr::is_ipv6)
+    dialable.into_iter().filter(|ip| !ip.is_loopback() && *ip != HOST_IP).min_by_key(IpAddr::is_ipv6)
 }
 
 /// This host's source address on the route to a seed, or else on the default route. `resolved` has the addresses of `seeds`, and

@@ -82,7 +82,7 @@ pub use self::{
     name::{FileName, Labels, LogFormat},
     resolve::resolve,
     running::{
-        HostProblems, NotReloaded, ReloadReport, ReloadRequest, ReloadResult, ReloadSource, RunningConfig,
+        HostStatus, NotReloaded, ReloadReport, ReloadRequest, ReloadResult, ReloadSource, RunningConfig,
     },
     service::{HealthCheck, InstanceName, UpstreamAddress, UpstreamConfig, UpstreamUrl},
 };

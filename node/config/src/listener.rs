@@ -9,7 +9,7 @@ use super::{
 use p2p_policy::{PolicyListener, listener_target};
 use p2p_types::{NodeId, Protocol, ServiceName, host_name, host_name::HostName, namespace::Namespace};
 use serde_yaml::Value;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub(super) const MAX_LISTENERS: usize = 256;
 pub(super) const MAX_HOSTS: usize = 64;
@@ -49,10 +49,31 @@ impl Listener {
         ListenAddress { socket: self.listen, is_localhost: self.is_localhost }
     }
 
+    /// How messages refer to the listener: by its name if it has one, and else by its address.
+    pub fn label(&self) -> String {
+        PolicyListener { name: self.name.clone(), ..PolicyListener::at(self.listen) }.label()
+    }
+
+    /// The address at which the listener's name leads to it on every port, if it has a name.
+    pub fn virtual_ip(&self) -> Option<Ipv4Addr> {
+        match self.listen.ip() {
+            IpAddr::V4(loopback) if self.name.is_some() => Some(host_name::virtual_ip(loopback)),
+            IpAddr::V4(_) | IpAddr::V6(_) => None,
+        }
+    }
+
     /// Whether a process that is dialled at `upstream` would be this listener, which makes a loop.
     pub fn is_reached_at(&self, upstream: &UpstreamAddress) -> bool {
         let UpstreamAddress::Tcp(url) = upstream else { return false };
         let own = self.listen.ip().to_canonical();
+        // A name leads to its listener on every port.
+        let is_name = match &url.address.host {
+            SeedHost::Ip(ip) => self.virtual_ip().is_some_and(|virtual_ip| ip.to_canonical() == virtual_ip),
+            SeedHost::Name(name) => self.is_named(name),
+        };
+        if is_name {
+            return true;
+        }
         // Whether any other address belongs to this host is checked at each dial.
         let is_same_host = match &url.address.host {
             SeedHost::Ip(ip) if own.is_unspecified() => {
@@ -117,8 +138,8 @@ impl Listener {
         self.name.as_ref().is_some_and(|name| name.matches(host))
     }
 
-    /// Whether the listener identifies containers by their bridges. Containers cannot reach the host's loopback, and with
-    /// `workload` every client has that identity.
+    /// Whether the listener identifies containers at `listen` by their bridges. Containers cannot reach the host's loopback, and
+    /// with `workload` every client has that identity. A named listener serves containers at its virtual IP instead.
     pub fn admits_bridges(&self) -> bool {
         self.workload.is_none() && !self.listen.ip().to_canonical().is_loopback()
     }

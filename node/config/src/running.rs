@@ -9,13 +9,21 @@ use super::{Config, Listener, declared::DeclaredListener};
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// The problems that a node has found on its host.
+/// How far the node's host is as its listeners need it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HostProblems {
-    /// Why `/etc/hosts` lacks the names of the node's listeners.
-    pub names: Option<String>,
+pub struct HostStatus {
+    /// Whether the names of the node's listeners lead to their virtual IPs.
+    pub has_virtual_ips: bool,
+    /// Why the names do not work.
+    pub names_problem: Option<String>,
+    /// Whether `names_problem` is expected: the node has `names_on_loopback`, and no `p2p-host`.
+    pub is_address_only: bool,
+    /// Why the names still have the loopback addresses of the previous release.
+    pub loopback_reason: Option<String>,
     /// Why the nftables table is not loaded, although the node needs it.
-    pub table: Option<String>,
+    pub table_problem: Option<String>,
+    /// A name with so many new connections that its clients may run out of ports.
+    pub busy_name: Option<p2p_types::host_name::HostName>,
 }
 
 /// Maximum number of queued requests; further requests are refused.
@@ -88,20 +96,13 @@ pub struct RunningConfig {
     declared: Option<watch::Receiver<Vec<DeclaredListener>>>,
     /// The version of the policy that `declared` stems from.
     declared_version: Option<watch::Receiver<u64>>,
-    host_problems: Option<watch::Receiver<HostProblems>>,
+    host_status: Option<watch::Receiver<HostStatus>>,
 }
 
 impl RunningConfig {
     /// The configuration in `current`, reloaded from `source` if there is one.
     pub fn new(current: watch::Receiver<Config>, source: Option<ReloadSource>) -> Self {
-        Self {
-            current,
-            source,
-            unavailable: None,
-            declared: None,
-            declared_version: None,
-            host_problems: None,
-        }
+        Self { current, source, unavailable: None, declared: None, declared_version: None, host_status: None }
     }
 
     /// Sets the source of [`Self::unavailable`].
@@ -123,14 +124,14 @@ impl RunningConfig {
         Self { declared: Some(declared), declared_version: Some(version), ..self }
     }
 
-    /// Sets the source of [`Self::host_problems`].
-    pub fn with_host_problems(self, problems: watch::Receiver<HostProblems>) -> Self {
-        Self { host_problems: Some(problems), ..self }
+    /// Sets the source of [`Self::host_status`].
+    pub fn with_host_status(self, status: watch::Receiver<HostStatus>) -> Self {
+        Self { host_status: Some(status), ..self }
     }
 
     /// What the host lacks for the node's listeners.
-    pub fn host_problems(&self) -> HostProblems {
-        self.host_problems.as_ref().map(|problems| problems.borrow().clone()).unwrap_or_default()
+    pub fn host_status(&self) -> HostStatus {
+        self.host_status.as_ref().map(|status| status.borrow().clone()).unwrap_or_default()
     }
 
     /// Waits until [`Self::declared`] stems from `version` of the policy, or a later version.

@@ -74,6 +74,7 @@ fn frames(mut bytes: &[u8]) {
 fn host(bytes: &[u8]) {
     p2p_node::host::hosts_file::fuzz(bytes);
     p2p_node::host::syn_mark::user_of(bytes);
+    p2p_node::host::syn_mark::proven_mark(bytes);
     if let Ok(name) = String::from_utf8_lossy(bytes).parse::<p2p_types::host_name::HostName>() {
         assert!(!name.as_str().contains(|c: char| c.is_whitespace() || c == '#'), "{name:?}");
     }

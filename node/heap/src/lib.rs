@@ -1,18 +1,18 @@
-//! The project's only `unsafe` code: how the daemon allocates memory, how a node returns free memory to the kernel, and two
-//! socket options.
+//! The project's only `unsafe` code: how the daemon allocates memory, how a node returns free memory to the kernel, and a few
+//! calls of Linux.
 //!
 //! This crate is internal to P2P Core, and may change in any release.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `lib` | two functions of glibc, which neither `nix` nor `rustix` wraps; `node/src/app/trim.rs` decides when to trim |
-//! | `saved_syn` | the SYN of an accepted connection |
+//! | `linux` | the SYN and the state of a connection, a socket's namespace, and whether a file has a writer |
 //! | `split` | the daemon's global allocator |
 
-mod saved_syn;
+mod linux;
 mod split;
 
-pub use saved_syn::{set_save_syn, take_saved_syn};
+pub use linux::{has_writer, network_namespace_of, set_save_syn, take_saved_syn, tcp_info};
 pub use split::SplitAllocator;
 
 use std::sync::OnceLock;

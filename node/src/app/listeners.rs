@@ -2,7 +2,10 @@
 //!
 //! A listener of the policy that cannot open never fails a start, a reload or the policy. Its problem is reported as a finding.
 
-use super::{host::HostSetup, taken_ports::TakenPorts};
+use super::{
+    host::{HostSetup, Names},
+    taken_ports::TakenPorts,
+};
 use crate::server::{
     Server,
     listener::{BoundListeners, is_port_of_another_program},
@@ -18,14 +21,16 @@ use p2p_types::lock;
 use std::{
     collections::BTreeSet,
     io::ErrorKind,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 use tokio::sync::watch;
 
 /// The problem of a listener in [`TakenPorts`].
-pub(super) const TAKEN: &str =
-    "the port was in use by another program, so the node leaves it alone until a reload";
+const TAKEN: &str = "the port was in use by another program, so the node leaves it alone until a reload";
 
 /// Adds the policy's listeners to the node's own. The caller makes one change at a time.
 #[derive(Debug)]
@@ -39,6 +44,10 @@ pub(super) struct AllListeners {
     declared: watch::Sender<Vec<DeclaredListener>>,
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
+    /// The names of the declared listeners; `None` until the node knows the policy.
+    names: Mutex<Option<Names>>,
+    /// Whether `p2p-host` has passed sockets at which the listeners do not accept yet.
+    has_new_sockets: AtomicBool,
     taken: TakenPorts,
     /// The addresses at ::1 that listeners on `localhost` could not get. They are not tried again until a reload, since that
     /// could take an address from a server that is restarting.
@@ -63,6 +72,8 @@ impl AllListeners {
             entries: Mutex::default(),
             declared,
             declared_version,
+            names: Mutex::default(),
+            has_new_sockets: AtomicBool::new(false),
             taken,
             second_sockets_failed: Mutex::default(),
             host,
@@ -74,12 +85,22 @@ impl AllListeners {
         self.declared_version.send_replace(version);
     }
 
-    /// Asks `p2p-host` for what the listeners need: their names in `/etc/hosts`, and the table that marks a client's SYN with its
-    /// Unix user. That takes at most 5 s. Until the policy is known, the names of the last run stay.
+    /// Asks `p2p-host` for what the listeners need. Until the policy is known, the names of the last run stay.
     pub(super) async fn repair_host(&self) {
-        let declared = self.declared.borrow().clone();
-        let has_policy = lock(&self.entries).is_some();
-        self.host.repair(if has_policy { Some(&declared) } else { None }).await;
+        let names = lock(&self.names).clone();
+        if self.host.repair(names.as_ref()).await {
+            self.has_new_sockets.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether [`Self::repair_host`] has got sockets that need a call of [`Self::open`]. Until then, their clients wait.
+    pub(super) fn has_new_sockets(&self) -> bool {
+        self.has_new_sockets.load(Ordering::Relaxed)
+    }
+
+    /// Resolves when [`Self::repair_host`] is due again.
+    pub(super) async fn next_host_check(&self) {
+        self.host.next_check().await;
     }
 
     /// Lets the next call of [`Self::open`] try the ports that other programs had.
@@ -125,7 +146,15 @@ impl AllListeners {
         open: impl FnOnce(BoundListeners),
     ) {
         let entries = lock(&self.entries).clone();
-        let declared = self.bind(config, entries.as_deref().unwrap_or_default(), &mut bound);
+        self.has_new_sockets.store(false, Ordering::Relaxed);
+        let planned = plan(config, entries.as_deref().unwrap_or_default(), &self.upstreams.addresses());
+        let mut declared = self.bind(planned.clone(), &mut bound);
+        if entries.is_some() {
+            let names = names_of(config, &planned, &declared);
+            self.server.listeners().virtual_sockets.retain(&names.virtual_ips());
+            self.bind_virtual_ips(&planned, &mut declared, &mut bound);
+            *lock(&self.names) = Some(names);
+        }
         self.server.listeners().bind_second_sockets(&mut bound, &mut lock(&self.second_sockets_failed));
         let addresses = open_addresses(&declared);
         self.upstreams.set_own_addresses(bound.addresses(), config.listen_socket.clone());
@@ -142,21 +171,41 @@ impl AllListeners {
         self.upstreams.set_own_addresses(addresses, config.listen_socket.clone());
     }
 
-    /// Binds each of the policy's `entries` that the host allows, and adds it to `bound`. Returns all entries with their
-    /// problems.
-    fn bind(
-        &self,
-        config: &Config,
-        entries: &[Listener],
-        bound: &mut BoundListeners,
-    ) -> Vec<DeclaredListener> {
-        let mut declared = plan(config, entries, &self.upstreams.addresses());
-        for DeclaredListener { listener, problem } in &mut declared {
+    /// Binds each of the `planned` listeners that the host allows, and adds it to `bound`. Returns all with their problems.
+    fn bind(&self, mut planned: Vec<DeclaredListener>, bound: &mut BoundListeners) -> Vec<DeclaredListener> {
+        for DeclaredListener { listener, problem } in &mut planned {
             if problem.is_none() {
                 *problem = self.bind_one(listener, bound).err();
             }
         }
-        declared
+        planned
+    }
+
+    /// Adds the socket of each virtual IP to `bound`, for the first listener of its name that the host allows. A name that has
+    /// that socket works on every port, so a loopback port of another program is no problem for its `declared` listeners.
+    fn bind_virtual_ips(
+        &self,
+        planned: &[DeclaredListener],
+        declared: &mut [DeclaredListener],
+        bound: &mut BoundListeners,
+    ) {
+        let mut served = BTreeSet::new();
+        for DeclaredListener { listener, problem } in planned {
+            if let Some(name) = &listener.name
+                && problem.is_none()
+                && !served.contains(name)
+                && self.server.listeners().bind_virtual_ip(listener, bound)
+            {
+                served.insert(name);
+            }
+        }
+        for DeclaredListener { listener, problem } in declared {
+            if listener.name.as_ref().is_some_and(|name| served.contains(name))
+                && problem.as_deref() == Some(TAKEN)
+            {
+                *problem = None;
+            }
+        }
     }
 
     /// Adds `listener` to `bound`, unless its port belongs to another program. The error is the listener's problem.
@@ -186,10 +235,29 @@ impl AllListeners {
         for new in declared.iter().filter(|listener| !previous.contains(listener)) {
             if let Some(error) = &new.problem {
                 let address = new.listener.listen;
-                tracing::error!(%address, error, "a listener of the policy is not open");
+                let name = new.listener.name.as_ref().map(ToString::to_string);
+                tracing::error!(%address, name, error, "a listener of the policy is not open");
             }
         }
     }
+}
+
+/// The names of the listeners that were `planned`, and that became `declared` when they were bound.
+fn names_of(config: &Config, planned: &[DeclaredListener], declared: &[DeclaredListener]) -> Names {
+    let mut names = Names { are_on_loopback: config.names_on_loopback, ..Names::default() };
+    for (plan, DeclaredListener { listener, problem }) in planned.iter().zip(declared) {
+        let (Some(name), IpAddr::V4(loopback)) = (&listener.name, listener.listen.ip()) else { continue };
+        let entry = names.declared.entry(name.clone()).or_default();
+        if plan.problem.is_none() {
+            entry.virtual_ip = listener.virtual_ip();
+        }
+        match problem.as_deref() {
+            None => entry.loopback = Some(loopback),
+            Some(TAKEN) => entry.is_loopback_taken = true,
+            Some(_) => {}
+        }
+    }
+    names
 }
 
 fn open_addresses(declared: &[DeclaredListener]) -> Vec<SocketAddr> {

@@ -218,7 +218,7 @@ impl LiveConfig {
                 let applied = self.applied.lock().await;
                 let version =
                     policy_status.borrow_and_update().enforced.as_ref().map_or(0, |stamp| stamp.version);
-                if listeners.read_policy() || listeners.has_problem() {
+                if listeners.read_policy() || listeners.has_problem() || listeners.has_new_sockets() {
                     let config = self.config();
                     // `retry` reports the node's own listeners that fail.
                     let (own, _failed) = self.parts.server.listeners().bind(&config.listeners);
@@ -226,12 +226,15 @@ impl LiveConfig {
                 }
                 drop(applied);
                 listeners.repair_host().await;
+                if listeners.has_new_sockets() {
+                    continue;
+                }
                 listeners.record_followed(version);
                 let changed = tokio::select! {
                     changed = policy_status.changed() => changed,
                     changed = reloaded.changed() => changed,
                     () = tokio::time::sleep(RETRY_INTERVAL), if listeners.has_problem() => Ok(()),
-                    () = tokio::time::sleep(super::host::CHECK_INTERVAL) => Ok(()),
+                    () = listeners.next_host_check() => Ok(()),
                 };
                 if changed.is_err() {
                     return;

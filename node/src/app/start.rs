@@ -132,7 +132,7 @@ pub(super) struct StartingNode {
     declared: watch::Sender<Vec<p2p_config::declared::DeclaredListener>>,
     /// The version of the policy that `declared` stems from.
     declared_version: watch::Sender<u64>,
-    host_problems: watch::Sender<p2p_config::HostProblems>,
+    host_status: watch::Sender<p2p_config::HostStatus>,
     identity: Arc<IdentityStore>,
     anchors: Arc<Anchors>,
     id: SpiffeId,
@@ -211,7 +211,7 @@ impl StartingNode {
             unavailable: watch::Sender::default(),
             declared: watch::Sender::default(),
             declared_version: watch::Sender::default(),
-            host_problems: watch::Sender::default(),
+            host_status: watch::Sender::default(),
             config,
             current_config,
             identity,
@@ -434,7 +434,7 @@ impl StartingNode {
             running: RunningConfig::new(self.current_config.subscribe(), reload_source)
                 .with_unavailable(self.unavailable.subscribe())
                 .with_declared(self.declared.subscribe(), self.declared_version.subscribe())
-                .with_host_problems(self.host_problems.subscribe()),
+                .with_host_status(self.host_status.subscribe()),
         }
     }
 
@@ -524,7 +524,7 @@ impl StartingNode {
                 self.declared.clone(),
                 self.declared_version.clone(),
                 taken_ports,
-                super::host::HostSetup::new(server.clone(), self.host_problems.clone()),
+                super::host::HostSetup::new(server.clone(), self.host_status.clone()),
             )),
             publisher: publisher.clone(),
         };

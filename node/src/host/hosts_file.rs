@@ -18,41 +18,46 @@ const END: &str = "# END p2p-host";
 pub struct HostsEntry {
     /// The name of a listener.
     pub name: HostName,
-    /// The address of that listener, or [`UNREACHABLE`].
+    /// The name's virtual IP, its loopback address, or [`UNREACHABLE`].
     pub address: Ipv4Addr,
 }
 
 impl HostsEntry {
     /// Whether the block may have this address. Any other address could send a client's password to another host.
     pub fn has_valid_address(&self) -> bool {
-        self.address == UNREACHABLE || host_name::is_in_range(self.address.into())
+        let address = self.address.into();
+        self.address == UNREACHABLE || host_name::is_virtual_ip(address) || host_name::is_in_range(address)
     }
 }
 
-/// Whether `line`, which is trimmed, has the form of a [`HostsEntry`].
-fn is_entry(line: &[u8]) -> bool {
-    let Some((address, name)) = str::from_utf8(line).ok().and_then(|line| line.split_once(' ')) else {
-        return false;
-    };
-    address.parse::<IpAddr>().is_ok() && name.parse::<HostName>().is_ok()
+/// The address in `line`, if the line has only names below `p2p.internal`. Such a line is ours wherever it stands, since tools
+/// like Puppet and cloud-init reorder lines and change their white space.
+fn address_of_our_line(line: &[u8]) -> Option<IpAddr> {
+    let before_comment = str::from_utf8(line).ok()?.split('#').next()?;
+    let mut fields = before_comment.split_ascii_whitespace();
+    let address = fields.next()?.parse().ok()?;
+    let mut names = fields.peekable();
+    names.peek()?;
+    if names.all(|name| name.parse::<HostName>().is_ok()) { Some(address) } else { None }
 }
 
-/// `file` with a block of these `entries`, or without a block if there are none. No other byte changes.
+/// The addresses that `file` has for our names.
+pub fn addresses_in(file: &[u8]) -> Vec<IpAddr> {
+    file.split(|byte| *byte == b'\n').filter_map(address_of_our_line).collect()
+}
+
+/// `file` with a block of these `entries` in place of all our lines, or without a block if there are none. No other byte changes.
 ///
 /// A new block comes first, where it needs no line break after the file's last line. Lines that somebody has added within the
 /// block are moved behind it.
 pub fn with_block(file: &[u8], entries: &[HostsEntry]) -> Vec<u8> {
     let mut other_lines = Vec::with_capacity(file.len());
     let mut block_offset = None;
-    let mut is_in_block = false;
     for line in file.split_inclusive(|byte| *byte == b'\n') {
         let text = line.trim_ascii();
         if text == BEGIN.as_bytes() {
             block_offset.get_or_insert(other_lines.len());
-            is_in_block = true;
-        } else if is_in_block && text == END.as_bytes() {
-            is_in_block = false;
-        } else if !is_in_block || !is_entry(text) {
+        } else if text != END.as_bytes() && address_of_our_line(text).is_none() {
             other_lines.extend_from_slice(line);
         }
     }
@@ -63,10 +68,8 @@ pub fn with_block(file: &[u8], entries: &[HostsEntry]) -> Vec<u8> {
     let mut block = format!("{BEGIN}\n");
     for HostsEntry { name, address } in entries {
         block.push_str(&format!("{address} {name}\n"));
-        // gRPC's C library would ask DNS for the IPv6 address, and wait for the response.
-        if name.is_for_grpc() {
-            block.push_str(&format!("{} {name}\n", address.to_ipv6_mapped()));
-        }
+        // Without an IPv6 line, c-ares asks DNS and waits, and Node.js finds no address on a host that has only IPv6.
+        block.push_str(&format!("{} {name}\n", address.to_ipv6_mapped()));
     }
     block.push_str(&format!("{END}\n"));
     let (before, after) = other_lines.split_at(block_offset.unwrap_or(0));
@@ -112,11 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_for_grpc_has_an_ipv6_address() {
-        let written = with_block(b"", &[entry("nogrpc"), entry("staging.grpc")]);
-        let written = String::from_utf8(written).unwrap();
-        let of_ipv6: Vec<_> = written.lines().filter(|line| line.starts_with("::")).collect();
-        assert_eq!(of_ipv6, ["::ffff:127.128.0.1 staging.grpc.p2p.internal"]);
+    fn every_line_with_only_our_names_is_ours() {
+        let others = "10.0.0.5\tdb db.p2p.internal\n# 247.128.0.3 c.p2p.internal\n10.0.0.6\n";
+        let file = format!(
+            "247.128.0.1\ta.p2p.internal\t# managed\r\n{others}  ::ffff:247.128.0.2 a.p2p.internal b.p2p.internal"
+        );
+        assert_eq!(with_block(file.as_bytes(), &[]), others.as_bytes());
+        assert_eq!(addresses_in(file.as_bytes()).len(), 2);
     }
 
     #[test]
@@ -126,7 +131,7 @@ mod tests {
         );
         let written = with_block(file.as_bytes(), &[entry("new")]);
         let expected = format!(
-            "127.0.0.1 localhost\n{BEGIN}\n127.128.0.1 new.p2p.internal\n{END}\n10.0.0.5 db\n::1 last"
+            "127.0.0.1 localhost\n{BEGIN}\n127.128.0.1 new.p2p.internal\n::ffff:127.128.0.1 new.p2p.internal\n{END}\n10.0.0.5 db\n::1 last"
         );
         assert_eq!(String::from_utf8(written).unwrap(), expected);
     }

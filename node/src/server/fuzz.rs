@@ -69,7 +69,7 @@ pub fn head(bytes: &[u8]) {
         assert!(grpc_timeout(&timeout).is_some(), "{timeout:?} is no grpc-timeout");
     }
     let is_cross_site = request.headers().get("sec-fetch-site").is_some_and(|site| site == "cross-site");
-    if let Ok(guard::Initiator::Client) = guard::check(&request, None, &["shop.example".to_owned()], &[]) {
+    if let Ok(guard::Initiator::Client) = guard::check(&request, None, &["shop.example".to_owned()]) {
         assert!(!is_cross_site || request.method().is_safe(), "{request:?} is a foreign page's");
     }
 }

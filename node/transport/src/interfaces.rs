@@ -36,7 +36,7 @@ const NOWHERE: [IpAddr; 2] = [
 
 /// A network interface, by its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Interface(u32);
+pub struct Interface(pub u32);
 
 /// The kernel's route to an address.
 #[derive(Debug)]
@@ -137,6 +137,29 @@ impl Interface {
                 == Some(b"bridge\0"),
         })
     }
+}
+
+/// The names of this host's bridges.
+///
+/// # Errors
+///
+/// The interfaces cannot be listed.
+pub fn bridge_names() -> io::Result<Vec<String>> {
+    // Unlike /sys/class/net, this file always describes the network namespace of the process.
+    let devices = std::fs::read_to_string("/proc/self/net/dev")?;
+    let mut bridges = Vec::new();
+    for (name, _counters) in devices.lines().filter_map(|line| line.trim_start().split_once(':')) {
+        let name_attribute = attribute(IFLA_IFNAME, format!("{name}\0").as_bytes());
+        // The interface may have gone since it was listed.
+        let Ok(response) = query(RTM_GETLINK, &[&[0; IFINFOMSG][..], &name_attribute].concat()) else {
+            continue;
+        };
+        let info = find_attribute(response.get(IFINFOMSG..).unwrap_or_default(), IFLA_LINKINFO);
+        if info.and_then(|info| find_attribute(info, IFLA_INFO_KIND)) == Some(b"bridge\0") {
+            bridges.push(name.to_owned());
+        }
+    }
+    Ok(bridges)
 }
 
 /// How far `ip` is from this host. A default route is no subnet, even without a gateway, as over PPP.

@@ -14,7 +14,7 @@ use std::{
 use tokio::time::Instant;
 
 /// The length of a stored reason, in characters. It may quote the caller's request.
-const REASON_MAX: usize = 400;
+const REASON_MAX: usize = 800;
 /// The period in which a listener must have admitted nothing before the self-diagnosis reports it.
 const PERIOD: Duration = Duration::from_mins(1);
 

@@ -9,7 +9,7 @@ use p2p_policy::Policy;
 use p2p_proto::v1::{Finding, StatsRow};
 use p2p_proxy::stats::{CALLS_MIN, Dimension, NOWHERE, is_instance, verdict::count};
 use p2p_types::ServiceName;
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::collections::BTreeSet;
 
 const DENIED: &str = "PERMISSION_DENIED";
 const RATE_LIMITED: &str = "RESOURCE_EXHAUSTED";
@@ -82,12 +82,7 @@ fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
 }
 
 /// The finding about a listener of `node` that admits nothing. `service` is its only service, if it has one.
-pub fn of_refusing_listener(
-    node: &str,
-    listen: SocketAddr,
-    service: Option<&str>,
-    last_reason: &str,
-) -> Finding {
+pub fn of_refusing_listener(node: &str, listen: &str, service: Option<&str>, last_reason: &str) -> Finding {
     let target = service.map(|service| format!(" for {service}")).unwrap_or_default();
     let finding = FindingKind::ListenerRefuses.finding(
         node,

@@ -3,10 +3,7 @@
 use super::{FindingKind, first_few, quoted};
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
 use p2p_types::{ServiceName, suggest::nearest};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
 const RESTART_SECONDS: i64 = 20;
@@ -245,7 +242,7 @@ fn fix_for_no_provider(service: &str, hosts: &[Host<'_>]) -> String {
 /// The finding about a listener of `node`, unless its `service` is among the `known`.
 pub fn of_listener<'a>(
     node: &str,
-    listen: SocketAddr,
+    listen: &str,
     service: &str,
     known: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<Finding> {
@@ -263,7 +260,7 @@ pub fn of_listener<'a>(
 }
 
 /// The finding that `node` has not opened the policy's listener at `listen` for `target`, because of `problem`.
-pub fn of_unopened_listener(node: &str, listen: SocketAddr, target: &str, problem: &str) -> Finding {
+pub fn of_unopened_listener(node: &str, listen: &str, target: &str, problem: &str) -> Finding {
     FindingKind::NodeImpaired.finding(
         node,
         format!("it has not opened the policy's listener {listen} for {target}: {problem}"),
@@ -285,13 +282,37 @@ pub fn of_refused_connections(node: &str, count: u64) -> Finding {
     )
 }
 
-/// The finding that the names of the listeners of `node` are not in its `/etc/hosts`, for `reason`.
-pub fn of_unresolved_names(node: &str, reason: &str) -> Finding {
+/// The finding that the names of the listeners of `node` do not work, for `reason`.
+pub fn of_broken_names(node: &str, reason: &str) -> Finding {
     FindingKind::NodeImpaired.finding(
         node,
-        format!("it cannot keep the names of its listeners in /etc/hosts: {reason}"),
+        format!("the names of its listeners do not work: {reason}"),
         "clients on its host cannot connect by name",
-        "on its host, fix that cause (names.md); without systemd, use the addresses that `p2pctl listeners list` shows"
+        "on its host, fix that cause; names.md also says what to do on a host that cannot have virtual IPs, such as one without \
+         systemd"
+            .to_owned(),
+    )
+}
+
+/// The finding that the names of `node` have not moved from loopback to their virtual IPs, for `reason`.
+pub fn of_names_on_loopback(node: &str, reason: &str) -> Finding {
+    FindingKind::NodeImpaired.finding(
+        node,
+        format!("the names of its listeners still have loopback addresses: {reason}"),
+        "a name works only with its port, and not in containers; any other port leads to the client's own host",
+        "on its host, fix that cause (names.md); if the host cannot have virtual IPs, run `p2pctl config set names_on_loopback true \
+         --reload` there"
+            .to_owned(),
+    )
+}
+
+/// The finding that programs on the host of `node` open so many connections to `name` that they may run out of ports.
+pub fn of_busy_name(node: &str, name: &str) -> Finding {
+    FindingKind::NodeImpaired.finding(
+        node,
+        format!("programs on its host have opened more than 300 connections a second to {name}"),
+        "above about 470 a second, they run out of ports, and connections fail",
+        "let them reuse their connections; or on its host, set net.ipv4.tcp_tw_reuse = 1 in /etc/sysctl.d, and run `sysctl --system`"
             .to_owned(),
     )
 }
@@ -300,7 +321,7 @@ pub fn of_unresolved_names(node: &str, reason: &str) -> Finding {
 /// nftables table is not loaded.
 pub fn of_dropped_data(
     node: &str,
-    listen: SocketAddr,
+    listen: &str,
     service: &str,
     count: u64,
     table_problem: Option<&str>,

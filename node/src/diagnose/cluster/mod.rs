@@ -21,8 +21,8 @@ mod tests;
 pub(crate) use calls::of_calls;
 pub use denials::of_refusing_listener;
 pub use members::{
-    cut_off, has_provider, of_closed_port, of_dropped_data, of_listener, of_members, of_refused_connections,
-    of_unopened_listener, of_unresolved_names,
+    cut_off, has_provider, of_broken_names, of_busy_name, of_closed_port, of_dropped_data, of_listener,
+    of_members, of_names_on_loopback, of_refused_connections, of_unopened_listener,
 };
 
 use p2p_policy::Policy;

@@ -330,7 +330,7 @@ fn a_defined_workload_is_a_finding_while_none_of_its_calls_is_admitted() {
 
 #[test]
 fn a_denied_workload_hides_no_refusing_listener_of_its_service() {
-    let listener = of_refusing_listener("w2", ([127, 0, 0, 1], 1).into(), Some(SERVICE), "no");
+    let listener = of_refusing_listener("w2", "127.0.0.1:1", Some(SERVICE), "no");
     let workload = Finding { check: FindingKind::WorkloadDenied.name().to_owned(), ..listener.clone() };
     let mut findings = vec![listener, workload];
     denials::remove_explained(&mut findings);
@@ -340,7 +340,7 @@ fn a_denied_workload_hides_no_refusing_listener_of_its_service() {
 #[test]
 fn a_refusing_listener_is_left_out_if_its_service_has_no_provider() {
     let kinds = |state| {
-        let listener = of_refusing_listener("w2", ([127, 0, 0, 1], 1).into(), Some(SERVICE), "no");
+        let listener = of_refusing_listener("w2", "127.0.0.1:1", Some(SERVICE), "no");
         let members = [host(MemberState::Alive, state)];
         let reported = of_cluster(&members, &[], &BTreeSet::new(), Policy::empty(), vec![listener], 0);
         Vec::from_iter(reported.into_iter().map(|finding| finding.check))

@@ -6,10 +6,13 @@ use std::{fs, path::Path};
 
 /// Each file of the package, and the file of the README or `p2pctl init` that takes precedence over it. `postinst` has the same
 /// list.
-const HIDDEN_BY: [(&str, &str); 3] = [
+const HIDDEN_BY: [(&str, &str); 6] = [
     ("/usr/bin/p2p-node", "/usr/local/bin/p2p-node"),
     ("/usr/bin/p2pctl", "/usr/local/bin/p2pctl"),
     (PACKAGED_UNIT, LOCAL_UNIT),
+    ("/lib/systemd/system/p2p-host.socket", "/etc/systemd/system/p2p-host.socket"),
+    ("/lib/systemd/system/p2p-host@.service", "/etc/systemd/system/p2p-host@.service"),
+    ("/lib/systemd/system/p2p-names.service", "/etc/systemd/system/p2p-names.service"),
 ];
 const LOCAL_UNIT: &str = "/etc/systemd/system/p2p-node.service";
 /// The unit's settings without which a restart is a stop and a start.

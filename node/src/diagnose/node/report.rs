@@ -61,26 +61,34 @@ impl OwnReport {
             let listener = &declared.listener;
             own_findings.push(findings::of_unopened_listener(
                 here,
-                listener.listen,
+                &listener.label(),
                 &listener.target(),
                 problem,
             ));
         }
-        let host = self.running.host_problems();
-        if let Some(reason) = &host.names {
-            own_findings.push(findings::of_unresolved_names(here, reason));
+        let host = self.running.host_status();
+        if let Some(reason) = &host.names_problem
+            && !host.is_address_only
+        {
+            own_findings.push(findings::of_broken_names(here, reason));
+        }
+        if let Some(reason) = &host.loopback_reason {
+            own_findings.push(findings::of_names_on_loopback(here, reason));
+        }
+        if let Some(name) = &host.busy_name {
+            own_findings.push(findings::of_busy_name(here, name.as_str()));
         }
         for listener in listeners.iter() {
-            let listen = listener.listen;
+            let listen = &listener.label();
             let service = listener.service.as_ref().map(|_| listener.target());
-            if let Some(activity) = self.insight.listener(listen) {
+            if let Some(activity) = self.insight.listener(listener.listen) {
                 if let Some(dropped) = activity.recently_dropped() {
                     own_findings.push(findings::of_dropped_data(
                         here,
                         listen,
                         &listener.target(),
                         dropped,
-                        host.table.as_deref(),
+                        host.table_problem.as_deref(),
                     ));
                 }
                 if let Some(reason) = activity.reason_for_refusing_all() {

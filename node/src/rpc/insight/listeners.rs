@@ -1,7 +1,7 @@
 //! This node's listeners, each with the providers that it leads to.
 
 use crate::rpc::services::UserServices;
-use p2p_config::{Listener, RunningConfig, declared::DeclaredListener};
+use p2p_config::{HostStatus, Listener, RunningConfig, declared::DeclaredListener};
 use p2p_proto::v1::{ListenerInfo, ServiceInfo, ServiceState};
 use p2p_proxy::insight::Insight;
 use p2p_types::{Protocol, ServiceName};
@@ -21,10 +21,8 @@ pub(crate) struct LocalListeners {
 impl LocalListeners {
     pub(super) fn list(&self) -> Vec<ListenerInfo> {
         let services = self.services.list();
-        let names_problem = self.running.host_problems().names;
-        let info = |listener: &Listener, problem| {
-            self.describe(listener, problem, &services, names_problem.as_deref())
-        };
+        let host = self.running.host_status();
+        let info = |listener: &Listener, problem| self.describe(listener, problem, &services, &host);
         let mut all: Vec<_> = self.running.current().listeners.iter().map(|own| info(own, None)).collect();
         for DeclaredListener { listener, problem } in self.running.declared() {
             all.push(ListenerInfo { from_policy: true, ..info(&listener, problem) });
@@ -32,13 +30,13 @@ impl LocalListeners {
         all
     }
 
-    /// Describes `listener`. `problem` says why it is not open, and `names_problem` why no listener's name resolves.
+    /// Describes `listener`. `problem` says why it is not open.
     fn describe(
         &self,
         listener: &Listener,
         problem: Option<String>,
         services: &[ServiceInfo],
-        names_problem: Option<&str>,
+        host: &HostStatus,
     ) -> ListenerInfo {
         let reached = services.iter().filter(|service| reaches(listener, service));
         let providers: BTreeSet<_> = reached
@@ -48,7 +46,8 @@ impl LocalListeners {
             .collect();
         // A listener with a problem may share its address with another listener, which is open.
         let activity = if problem.is_none() { self.insight.listener(listener.listen) } else { None };
-        let name_problem = if listener.name.is_some() { names_problem } else { None };
+        let name_problem = if listener.name.is_some() { host.names_problem.as_deref() } else { None };
+        let virtual_ip = if host.has_virtual_ips && problem.is_none() { listener.virtual_ip() } else { None };
         ListenerInfo {
             listen: listener.listen.to_string(),
             service: listener.service.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -61,6 +60,8 @@ impl LocalListeners {
             problem: problem.unwrap_or_default(),
             name: listener.name.as_ref().map(ToString::to_string).unwrap_or_default(),
             name_problem: name_problem.unwrap_or_default().to_owned(),
+            virtual_ip: virtual_ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            is_address_only: name_problem.is_some() && host.is_address_only,
             ..activity.map(|activity| activity.info()).unwrap_or_default()
         }
     }

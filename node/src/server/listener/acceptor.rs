@@ -18,6 +18,13 @@ pub(super) struct Accepted {
 }
 
 impl Accepted {
+    /// The next connection in the backlog of `socket`. Fails if there is none.
+    pub(super) fn from_backlog(socket: &std::net::TcpListener) -> io::Result<Self> {
+        let (stream, peer) = socket.accept()?;
+        stream.set_nonblocking(true)?;
+        Ok(Self { stream: TcpStream::from_std(stream)?, peer, lane: Lane::current() })
+    }
+
     /// The connection's stream, registered with the current runtime.
     pub(super) fn into_stream(self) -> io::Result<TcpStream> {
         if self.lane == Lane::current() {

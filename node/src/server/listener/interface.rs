@@ -5,6 +5,7 @@
 
 use p2p_config::Listener;
 use p2p_transport::interfaces::{Interface, Route};
+use p2p_types::host_name::HOST_IP;
 use std::{io, net::IpAddr, sync::Arc};
 
 /// Why a client is refused before it is identified. In the log, the text follows the client's address.
@@ -54,15 +55,39 @@ pub(super) fn bridge_of(
     if listener.workload.is_some() {
         return Ok(None);
     }
-    // Any other client must be a container: directly on a bridge that does not lead to other machines.
-    let link = route_back.interface.link()?;
-    if route_back.has_gateway || !link.is_bridge {
+    // Any other client must be a container, directly on a bridge.
+    if route_back.has_gateway {
         return Err(UnknownClient::NoBridge);
     }
-    if route_back.interface.has_default_route()? {
+    container_bridge(route_back.interface).map(Some)
+}
+
+/// The bridge of `peer`, whose SYN to a virtual IP has arrived on `interface`.
+pub(super) fn marked_bridge(interface: Interface, peer: IpAddr) -> Result<Arc<str>, UnknownClient> {
+    // A container must never get the trust that the node gives to loopback.
+    if peer.is_loopback() {
+        return Err(UnknownClient::NoBridge);
+    }
+    // A masqueraded container has an address of this host. Any other client must be directly on the bridge, or the peers of a VPN
+    // that ends in a container would pass for that container.
+    let route_back = Route::between(HOST_IP.into(), peer)?;
+    let is_on_bridge = route_back.interface == interface && !route_back.has_gateway;
+    if !route_back.is_local && !is_on_bridge {
+        return Err(UnknownClient::NoBridge);
+    }
+    container_bridge(interface)
+}
+
+/// The name of `interface`, if it is a bridge that does not lead to other machines.
+fn container_bridge(interface: Interface) -> Result<Arc<str>, UnknownClient> {
+    let link = interface.link()?;
+    if !link.is_bridge {
+        return Err(UnknownClient::NoBridge);
+    }
+    if interface.has_default_route()? {
         return Err(UnknownClient::DefaultRoute(link.name));
     }
-    Ok(Some(link.name.into()))
+    Ok(link.name.into())
 }
 
 /// Whether `listener` has an address that no interface has now, so that no client can reach it.

@@ -174,7 +174,7 @@ pub(crate) struct StackSetup {
 /// The pipeline that every request passes through.
 #[derive(Debug)]
 pub(crate) struct Stack {
-    router: Arc<Router>,
+    pub(super) router: Arc<Router>,
     pub(super) registry: Arc<Registry>,
     pub(super) auth: Arc<Auth>,
     pub(super) insight: Arc<Insight>,

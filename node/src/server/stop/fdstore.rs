@@ -4,7 +4,7 @@
 use listenfd::ListenFd;
 use p2p_config::{Config, declared::is_open_to_policy};
 use p2p_transport::tcp;
-use p2p_types::lock;
+use p2p_types::{host_name::is_virtual_ip, lock};
 use rustix::net::{Shutdown, getsockname, shutdown};
 use sd_notify::NotifyState;
 use std::{
@@ -82,7 +82,7 @@ fn remove(name: &str) {
 }
 
 /// Closes the stored sockets that are neither named by `config`, nor `declared` by the policy. Until the policy is known, the
-/// sockets that it may declare stay open.
+/// sockets that it may declare stay open. The sockets of virtual IPs stay until [`discard_tcp`].
 pub(crate) fn retain(config: &Config, declared: Option<&[SocketAddr]>) {
     let Some(stored) = STORED.get() else { return };
     let own = config.listeners.iter().flat_map(|listener| listener.address().sockets());
@@ -96,7 +96,7 @@ pub(crate) fn retain(config: &Config, declared: Option<&[SocketAddr]>) {
         }
     }
     wanted.extend(config.listen_socket.as_deref().and_then(unix_name));
-    close_except(&wanted);
+    close_if(|name, socket| !wanted.contains(name) && virtual_ip_address(socket).is_none());
 }
 
 /// Whether the policy may declare a listener at `socket`: the address is open to the policy, and `config` does not use it.
@@ -107,14 +107,31 @@ fn may_be_declared(config: &Config, socket: &OwnedFd) -> bool {
         && !config.listeners.iter().any(|own| own.overlaps(address))
 }
 
-/// Closes all stored sockets.
-pub(crate) fn release() {
-    close_except(&BTreeSet::new());
+/// The addresses of the stored sockets that are at virtual IPs.
+pub(in crate::server) fn virtual_ip_addresses() -> Vec<SocketAddr> {
+    let Some(stored) = STORED.get() else { return Vec::new() };
+    lock(stored).values().filter_map(virtual_ip_address).collect()
 }
 
-fn close_except(wanted: &BTreeSet<String>) {
+fn virtual_ip_address(socket: &OwnedFd) -> Option<SocketAddr> {
+    let address = getsockname(socket).and_then(SocketAddr::try_from).ok()?;
+    if is_virtual_ip(address.ip()) { Some(address) } else { None }
+}
+
+/// Closes the stored socket at `address`, if there is one.
+pub(in crate::server) fn discard_tcp(address: SocketAddr) {
+    let discarded = tcp_name(address);
+    close_if(|name, _| name == discarded);
+}
+
+/// Closes all stored sockets.
+pub(crate) fn release() {
+    close_if(|_, _| true);
+}
+
+fn close_if(is_unwanted: impl Fn(&str, &OwnedFd) -> bool) {
     let Some(stored) = STORED.get() else { return };
-    for (name, socket) in lock(stored).extract_if(.., |name, _| !wanted.contains(name)) {
+    for (name, socket) in lock(stored).extract_if(.., |name, socket| is_unwanted(name, socket)) {
         // Frees the port now; systemd closes its copy a moment later.
         shutdown(&socket, Shutdown::Both).ok();
         remove(&name);
@@ -169,7 +186,9 @@ fn store(name: String, socket: impl AsFd) -> bool {
         return true;
     }
     let sent = socket.as_fd().try_clone_to_owned().and_then(|socket| {
-        sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(&name)], &[socket.as_fd()])?;
+        // If systemd polled the socket, it would drop that of a virtual IP that is paused.
+        let states = [NotifyState::FdStore, NotifyState::FdName(&name), NotifyState::Custom("FDPOLL=0")];
+        sd_notify::notify_with_fds(&states, &[socket.as_fd()])?;
         stored.insert(name.clone(), socket);
         Ok(())
     });

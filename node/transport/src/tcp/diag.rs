@@ -10,8 +10,7 @@ const ATTRIBUTE_HEADER_LEN: usize = 4;
 /// The attribute that holds `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
 
-/// The `struct tcp_info` of the socket at `local` that is connected to `remote`. Reading it with `getsockopt` would need unsafe
-/// code.
+/// The `struct tcp_info` of the socket at `local` that is connected to `remote`.
 pub(super) fn tcp_info(local: SocketAddr, remote: SocketAddr) -> Option<Vec<u8>> {
     let message = find(local, remote, 1 << (INET_DIAG_INFO - 1)).ok()??;
     let mut attributes = message.get(MESSAGE_LEN..)?;

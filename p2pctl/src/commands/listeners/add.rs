@@ -5,7 +5,7 @@
 //! widened. A listener *covers* an address if it accepts that address's connections, as a wildcard does on its port. Two
 //! listeners *overlap* if either covers the other's address.
 
-use super::{KEY, address, await_protocol, label, origin, policy_listeners, report, target};
+use super::{KEY, address, await_protocol, origin, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, services},
     error::{Exit, Failure, Outcome},
@@ -182,7 +182,7 @@ async fn check_policy(
     {
         Some(other) => {
             let message =
-                format!("{} already leads to {}, in the cluster's policy", label(other), other.target());
+                format!("{} already leads to {}, in the cluster's policy", other.label(), other.target());
             Err(Failure::other(message).hint("Choose another port"))
         }
         None => Ok(()),

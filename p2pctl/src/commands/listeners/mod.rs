@@ -50,11 +50,6 @@ pub(super) fn origin(text: &str) -> Result<WebOrigin, &'static str> {
         .ok_or("expected '*', or a scheme, a host and perhaps a port, as in https://app.example")
 }
 
-/// What messages call `listener`: its name, or else its address.
-fn label(listener: &Listener) -> String {
-    PolicyListener { name: listener.name.clone(), ..PolicyListener::at(listener.listen) }.label()
-}
-
 /// The listeners that the running node has from the policy. The list is empty if the command does not reload the node, or the
 /// node does not respond: the file can still be edited.
 async fn policy_listeners(options: &ListOptions, session: &Session<'_>) -> Vec<Listener> {

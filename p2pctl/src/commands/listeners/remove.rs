@@ -1,6 +1,6 @@
 //! `p2pctl listeners remove`
 
-use super::{KEY, Selector, is_grpc_service, label, policy_listeners, report, target};
+use super::{KEY, Selector, is_grpc_service, policy_listeners, report, target};
 use crate::{
     commands::{config::list_edit::ListOptions, policy, services},
     error::{Exit, Failure, Outcome},
@@ -120,7 +120,7 @@ pub(super) async fn run(args: &RemoveArgs, session: &Session<'_>, output: &Outpu
         && let Some(listener) =
             policy_listeners(&args.edit, session).await.iter().find(|listener| args.selects(listener))
     {
-        let refusal = format!("the listener {} comes from the cluster's policy", label(listener));
+        let refusal = format!("the listener {} comes from the cluster's policy", listener.label());
         return Err(Failure::other(refusal).hint(POLICY_ADVICE));
     }
     let change = edit.commit(session, output).await?;
@@ -150,7 +150,7 @@ fn state_with_policy(removed: &[SocketAddr], remaining: &[Listener]) -> String {
         }
     }
     for listener in remaining.iter().filter(|listener| !removed.contains(&listener.listen)) {
-        parts.push(format!("the policy has the listener {}", label(listener)));
+        parts.push(format!("the policy has the listener {}", listener.label()));
     }
     parts.join("; ")
 }

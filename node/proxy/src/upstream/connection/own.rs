@@ -6,6 +6,7 @@ use super::source::Sources;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use p2p_config::{Listener, UpstreamAddress};
 use p2p_transport::interfaces::Interface;
+use p2p_types::host_name::is_virtual_ip;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -37,7 +38,8 @@ impl OwnAddresses {
         };
         let mut dialled = address;
         dialled.set_ip(ip);
-        if self.listeners.load().iter().any(|listener| accepts(*listener, dialled)) {
+        // A virtual IP leads to a listener on every port.
+        if is_virtual_ip(ip) || self.listeners.load().iter().any(|listener| accepts(*listener, dialled)) {
             return Err(io::Error::other("it is this node's own listener"));
         }
         Ok(dialled)
