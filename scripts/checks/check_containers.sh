@@ -1,8 +1,8 @@
 #!/bin/sh
 # Runs the image, deploy/compose.yaml and docs/containers.md with a real Docker and Podman, and the package in target/dist
 # (scripts/build_release.sh). Two Compose projects and a rootless Podman container on web-1 must each reach their own PostgreSQL,
-# HTTP and gRPC services on c-1, and no others: with swapped subnets, after a reboot, and across a restart of the node. Exits with
-# 1 if something is wrong, and leaves nothing running.
+# HTTP and gRPC services on c-1 by name, and no others: beside published ports with the same numbers, on a shared network, with
+# swapped subnets, after a reboot, and across a restart of the node. Exits with 1 if something is wrong, and leaves nothing running.
 #
 # Needs root, and the programs of scripts/checks/check_hosts.sh. The hosts are Debian 13 under systemd-nspawn, in a network of their own.
 # The first run downloads them into target/containers; no image registry is needed.
@@ -56,14 +56,23 @@ sql() { on c-1 runuser -u postgres -- psql --quiet --tuples-only --no-align --co
 # expect WHAT FOUND WANTED
 expect() { [ "$2" = "$3" ] || { printf '%s:\n%s\ninstead of:\n%s\n' "$1" "$2" "$3" >&2; exit 1; }; }
 
+# reaches WHO WANTED COMMAND...: runs `/app reach` in the container of the command. It must succeed, even if it reaches nothing.
+reaches() {
+    who=$1 wanted=$2
+    shift 2
+    found=$("$@" /app reach)
+    expect "$who reaches" "$found" "$wanted"
+}
+# names: prints each name of web-1 as NAME:VIRTUAL_IP.
+names() { awk '/^247\./ { print $2 ":" $1 }' "$work/web-1/etc/hosts"; }
+
 each_reaches_only_its_own() {
-    for name in shop wiki; do
-        expect "$name reaches" "$(project $name exec -T app /app reach host.docker.internal)" "$name: tcp http grpc"
-    done
+    for port in 5432 80 50051; do await web-1 '^published$' curl --silent "http://10.0.0.2:$port/name"; done
+    for name in shop wiki; do reaches $name "$name: tcp http grpc" project $name exec -T app; done
     # A machine with version 1 of control groups has no controller to spare for a limit.
-    found=$(rootless run --rm --pids-limit 0 shop-app /app reach host.containers.internal)
-    expect "Podman reaches" "$found" "report: tcp http grpc"
-    expect "docker0 reaches" "$(on web-1 docker run --rm shop-app /app reach 172.17.0.1)" ""
+    reaches Podman "report: tcp http grpc" rootless run --rm --pids-limit 0 shop-app
+    # shellcheck disable=SC2046  # one argument for each name
+    reaches docker0 "" on web-1 docker run --rm $(names | sed 's/^/--add-host=/') shop-app
 }
 subnet() { on web-1 ip -oneline -4 address show "$1" | awk '{print $4}'; }
 
@@ -72,6 +81,8 @@ make web-1 2
 on_web=$work/web-1/root
 # As udev does on a real host, for rootless Podman.
 echo "z /dev/net/tun 0666" >"$work/web-1/etc/tmpfiles.d/tun.conf"
+# A container will publish PostgreSQL's port.
+echo disabled >"$work/web-1/etc/postgresql/17/main/start.conf"
 boot c-1
 boot web-1
 cp "$work/c-1.pid" "$work/db-1.pid"
@@ -135,10 +146,7 @@ on web-1 p2pctl services deregister cache --yes >/dev/null
 project cache down
 
 echo "==> each project reaches only its own services"
-on web-1 p2pctl listeners add --listen 0.0.0.0:8000 >/dev/null 2>&1
-port=0
 for name in shop wiki report; do
-    port=$((port + 1))
     caller="--interface br-$name"
     [ $name != report ] || caller="--user report"
     on c-1 sh -ec "
@@ -146,14 +154,57 @@ for name in shop wiki report; do
         p2pctl services register $name-web --upstream http://127.0.0.1:8080 --protocol http
         p2pctl services register $name.Who --upstream http://127.0.0.1:50051 --no-reflection
         for service in db.$name $name-web $name.Who; do
-            p2pctl policy allow \$service --workload $name $caller --nodes 'web-*' --providers c-1
-        done" >/dev/null 2>&1
-    on web-1 p2pctl listeners add db.$name --listen 0.0.0.0:1543$((port + 2)) >/dev/null 2>&1
-    on web-1 p2pctl listeners add $name-web --listen 0.0.0.0:1808$port >/dev/null 2>&1
+            p2pctl policy allow \$service --workload $name $caller --nodes 'web-*' --providers c-1 --by-name
+        done" >"$work/allow" 2>&1 || { cat "$work/allow" >&2; exit 1; }
 done
-project wiki up --detach
+# Each project can resolve all names, so only the policy keeps it from the services of the others.
+for name in shop wiki; do
+    echo "services: {app: {extra_hosts: [$(names | sed 's/.*/"&"/' | paste -sd ,)]}}" >"$on_web/$name/compose.override.yaml"
+    project $name up --detach
+done
+on web-1 docker run --detach --name published --hostname published --restart unless-stopped \
+    --publish 5432:8080 --publish 80:8080 --publish 50051:8080 shop-api >/dev/null
 each_reaches_only_its_own
-expect "a neighbour reaches" "$(on c-1 python3 /src/scripts/samples/container_app.py reach 10.0.0.2)" ""
+
+echo "==> a neighbour routes a name to web-1"
+virtual_ip=$(names | sed -n 's/^shop-web\.p2p\.internal://p')
+# In the table of c-1's own guard route, which would otherwise win.
+on c-1 ip route add "$virtual_ip" via 10.0.0.2 table local
+found=$(on c-1 curl --silent --max-time 3 --write-out '%{errormsg}' "http://$virtual_ip/" || true)
+expect "the neighbour's request" "${found% after *}" "Connection timed out"
+on c-1 ip route delete "$virtual_ip" table local
+
+echo "==> a network that both projects share"
+# in_network PROJECT COMMAND...: runs a program of web-1 in the network namespace of the project's container.
+in_network() {
+    pid=$(on web-1 docker inspect --format '{{.State.Pid}}' "$1-app-1")
+    shift
+    on web-1 nsenter --target "$pid" --net "$@"
+}
+on web-1 docker network create --subnet 192.168.77.0/24 zz-proxy >/dev/null
+on web-1 docker network connect --ip 192.168.77.2 zz-proxy shop-app-1
+on web-1 docker network connect --ip 192.168.77.3 zz-proxy wiki-app-1
+each_reaches_only_its_own
+# With NET_ADMIN, wiki could add this route itself. Its packets then arrive on the bridge of shop.
+in_network wiki ip route add 247.128.0.0/10 via 192.168.77.2
+in_network shop sysctl --quiet net.ipv4.ip_forward=1
+reaches "wiki, through shop," "" project wiki exec -T app
+forwarded=$(in_network shop nstat --ignore --noupdate --zeros IpForwDatagrams | awk '/^Ip/ { print $2 }')
+[ "$forwarded" -gt 0 ] || { echo "shop has forwarded no packet of wiki" >&2; exit 1; }
+for name in shop wiki; do on web-1 docker network disconnect zz-proxy $name-app-1; done
+on web-1 docker network rm zz-proxy >/dev/null
+
+echo "==> a port in place of a name"
+on web-1 p2pctl listeners add db.orders --listen 0.0.0.0:15432 >/dev/null 2>&1
+# ask_at HOST COMMAND...: prints PostgreSQL's response to the command's psql at that port, or "denied".
+ask_at() {
+    url=postgresql://shop:secret@$1:15432/postgres
+    shift
+    "$@" psql "$url" -Atc 'select 7' 2>/dev/null || echo denied
+}
+expect "shop at its bridge" "$(ask_at "$(subnet br-shop | cut -d / -f 1)" project shop exec -T app)" 7
+expect "wiki at its bridge" "$(ask_at "$(subnet br-wiki | cut -d / -f 1)" project wiki exec -T app)" denied
+expect "a neighbour" "$(ask_at 10.0.0.2 on c-1)" denied
 
 echo "==> with swapped subnets"
 for order in "shop wiki" "wiki shop"; do
@@ -210,6 +261,8 @@ done
 
 echo "==> a container that was set up for worker.yaml"
 on c-1 p2pctl cluster join-token create --node worker >"$on_web/token" 2>/dev/null
+# p2pctl closes a file with a secret to other users, and the image has a user of its own.
+chown 10001 "$on_web/token"
 worker() {
     on web-1 docker run --detach --name worker --network host --volume certs:/etc/p2p/certs --volume /root/token:/token \
         --env P2PNODE_JOIN_TOKEN_FILE=/token --env 'P2PNODE_COORDINATOR_ADDRESSES=["10.0.0.1:8001"]' p2p-core "$@" >/dev/null

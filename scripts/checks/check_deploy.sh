@@ -74,14 +74,15 @@ fi
 
 echo "==> unit"
 # The unit's dependencies are looked up in the same folder.
-install -D -m 0755 /bin/sh "$tree/bin/sh"
-for target in network-online multi-user sysinit basic shutdown; do
+for stub in bin/sh usr/bin/ip; do install -D -m 0755 /bin/sh "$tree/$stub"; done
+for target in network-pre network-online multi-user sysinit basic shutdown; do
     printf '[Unit]\nDescription=%s\n' "$target" >"$tree/lib/systemd/system/$target.target"
 done
 # Despite --root, systemd would look for the unit's manual page on this machine. `documented` has found it in the package.
 grep -qx 'Documentation=man:p2p-node(1)' "$tree/lib/systemd/system/p2p-node.service"
-systemd-analyze verify --man=no --root="$tree" p2p-node.service p2p-host.socket >"$work/verify" 2>&1 || { cat "$work/verify"; exit 1; }
-if grep p2p-node "$work/verify"; then exit 1; fi
+systemd-analyze verify --man=no --root="$tree" p2p-node.service p2p-host.socket p2p-names.service >"$work/verify" 2>&1 ||
+    { cat "$work/verify"; exit 1; }
+if grep -e p2p-node -e p2p-names "$work/verify"; then exit 1; fi
 systemd-analyze security --offline=yes --threshold=20 deploy/systemd/p2p-node.service | tail -n 1
 
 tools=${CARGO_TARGET_DIR:-target}/interop

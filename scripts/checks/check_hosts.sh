@@ -17,10 +17,10 @@ case ${1:-} in
 esac
 
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
-base=$target/hosts/debian
+base=$target/hosts/base
 # shellcheck source=/dev/null
 scripts/lib/debian.sh "$base" "$(. /etc/os-release && echo "${VERSION_CODENAME:-stable}")" \
-    systemd systemd-sysv dbus libgcc-s1 ca-certificates sudo nftables protobuf-compiler curl python3-grpcio
+    systemd systemd-sysv dbus libgcc-s1 ca-certificates sudo nftables iproute2 protobuf-compiler curl python3-grpcio
 
 # In a network namespace, the hosts can have the addresses of the pages. The kernel removes it with its last process.
 [ "${1:-}" = --enclosed ] || exec unshare --net scripts/checks/check_hosts.sh --enclosed
@@ -196,13 +196,18 @@ await c-1 'w-1 worker alive' p2pctl cluster nodes
 echo "==> a database"
 make db-1 6
 make web-1 7
-for host in db-1 web-1; do
-    boot $host
-    install_package $host
-done
+for host in db-1 web-1; do boot $host; done
+on web-1 sh -c 'echo 127.0.0.1 localhost | tee /etc/hosts >/root/hosts'
+# network_state: prints what names change on web-1, and `leave` must restore.
+network_state() {
+    on web-1 sh -ec 'ip link; ip route show table all; nft list ruleset; cat /etc/hosts'
+}
+# The last route of a boot appears when IPv6 has checked its address for duplicates.
+await web-1 '^local fe80:' ip route show table all
+network_state >"$work/network-before"
+for host in db-1 web-1; do install_package $host; done
 follow docs/first-cluster.md#join-the-hosts
 on web-1 useradd shop
-on web-1 sh -c 'echo 127.0.0.1 localhost | tee /etc/hosts >/root/hosts'
 # A server that only asks for a password, and then greets, stands in for PostgreSQL.
 printf 'R\0\0\0\10\0\0\0\3welcome\n' >"$work/db-1/root/greeting"
 on db-1 systemd-run --quiet --unit=orders systemd-socket-activate --listen=127.0.0.1:5432 --accept --inetd cat /root/greeting
@@ -219,8 +224,8 @@ await db-1 open bash -c ': </dev/tcp/127.0.0.1/50051 && echo open'
 follow docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
     docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance README.md#reach-a-database \
     docs/names.md#give-a-service-a-name
-await web-1 welcome runuser -u shop -- curl --silent http://shop-api.p2p.internal:18001/
-await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/18001'
+await web-1 welcome runuser -u shop -- curl --silent http://shop-api.p2p.internal/
+await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/5432'
 
 echo "==> the names and the table return, and no short-lived client is lost"
 on web-1 cp /root/hosts /etc/hosts
@@ -231,13 +236,12 @@ await db-1 ready cat /root/lines
 on db-1 p2pctl services register logs --upstream tcp://127.0.0.1:5140
 on c-1 p2pctl policy allow logs --workload shop --by-name
 on web-1 nft flush ruleset
-on web-1 python3 /opt/short_lived.py send logs.p2p.internal 18001 1 root
 await web-1 p2p_host nft list tables
 for user in nobody shop; do
-    on web-1 runuser -u $user -- python3 /opt/short_lived.py send logs.p2p.internal 18001 1000 $user || [ $user = nobody ]
+    on web-1 runuser -u $user -- python3 /opt/short_lived.py send logs.p2p.internal 5140 1000 $user || [ $user = nobody ]
 done
 await db-1 '^1000$' grep -c shop /root/lines
-on db-1 sh -c '! grep -e nobody -e root /root/lines'
+on db-1 sh -c '! grep nobody /root/lines'
 
 echo "==> a new web host has the names, also after a reboot without coordinators"
 make web-9 9
@@ -245,16 +249,16 @@ boot web-9
 install_package web-9
 on web-9 useradd shop
 on c-1 p2pctl cluster join-token create --node web-9 | on web-9 p2pctl join -
-on web-9 runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/18001' | grep welcome
+on web-9 runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/5432' | grep welcome
 on web-9 sh -ec 'printf "[Unit]\nAfter=p2p-node.service\n[Service]\nType=oneshot\nRemainAfterExit=yes\nUser=shop
-ExecStart=bash -c \": </dev/tcp/db.orders.p2p.internal/18001\"\n[Install]\nWantedBy=multi-user.target\n" >/etc/systemd/system/client.service
+ExecStart=bash -c \": </dev/tcp/db.orders.p2p.internal/5432\"\n[Install]\nWantedBy=multi-user.target\n" >/etc/systemd/system/client.service
     systemctl enable --quiet client'
 for host in c-1 c-2; do on $host systemctl stop p2p-node; done
 on web-9 sh -c 'echo 127.0.0.1 localhost >/etc/hosts && systemctl poweroff'
 wait "$(cat "$work/web-9.pid")" || true
 boot web-9
 on web-9 systemctl is-active client
-await web-9 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/18001'
+await web-9 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/5432'
 for host in c-1 c-2; do on $host systemctl start p2p-node; done
 
 echo "==> a host that accepts no connections"
@@ -270,7 +274,8 @@ follow docs/upgrading.md#upgrade-a-node
 echo "==> leave"
 follow docs/joining.md#removing-a-host docs/joining.md#forgetting-a-lost-host
 for host in web-9 office-1 c-2 api-1 db-1 web-1; do on $host p2pctl leave --yes; done
-on web-1 sh -ec 'cmp /root/hosts /etc/hosts; ! nft list tables | grep p2p_host'
+network_state >"$work/network-after"
+diff "$work/network-before" "$work/network-after" || { echo "leave has not restored the network of web-1" >&2; exit 1; }
 on w-1 p2pctl leave --purge --yes
 await c-1 'w-1 worker left' p2pctl cluster nodes
 on w-1 sh -c '! systemctl is-enabled --quiet p2p-node && ! [ -e /etc/p2p/node.yaml ] && ! [ -e /var/lib/p2p-node ]'

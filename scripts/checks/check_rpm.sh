@@ -14,9 +14,9 @@ case ${1:-} in
 esac
 
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
-base=$target/hosts/rpm
+base=$target/hosts/dnf
 scripts/lib/debian.sh "$base" bookworm \
-    systemd systemd-sysv dbus libgcc-s1 ca-certificates netbase rpm dnf firewalld ufw logrotate curl python3
+    systemd systemd-sysv dbus libgcc-s1 ca-certificates netbase nftables iproute2 rpm dnf firewalld ufw logrotate curl python3
 [ "${1:-}" = --enclosed ] || exec unshare --net scripts/checks/check_rpm.sh --enclosed
 
 # shellcheck source=scripts/lib/machines.sh

@@ -16,7 +16,9 @@ from harness.process import ROOT, Trouble, main_with, run
 from harness.released import pack
 
 WORK = released.TARGET / "systemd"
-PACKAGES = "systemd-sysv,dbus,udev,kmod,linux-image-amd64,redis-server,postgresql,python3-grpcio,needrestart"
+PACKAGES = (
+    "systemd-sysv,dbus,udev,kmod,linux-image-amd64,nftables,iproute2,redis-server,postgresql,python3-grpcio,needrestart"
+)
 TIMEOUT = 1800
 
 

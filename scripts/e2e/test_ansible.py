@@ -16,7 +16,7 @@ from harness.process import ROOT, Process, run, wait_for
 WORK = released.TARGET / "ansible"
 TOOLS = ["ansible-core==2.19.15", "ansible-lint==26.11.1"]
 PG_HBA = "host all all 127.0.0.1/32 trust\nhost all all samehost scram-sha-256\n"
-PACKAGES = "systemd-sysv,dbus,iproute2,openssh-server,sudo,python3-apt,xz-utils,postgresql,rpm"
+PACKAGES = "systemd-sysv,dbus,nftables,iproute2,openssh-server,sudo,python3-apt,xz-utils,postgresql,rpm"
 HOSTS = {name: f"{machine.SUBNET}.{number}" for number, name in enumerate(["c-1", "db-1", "web-1"], 1)}
 SSH = "-i key -oStrictHostKeyChecking=accept-new -oUserKnownHostsFile=known_hosts -oLogLevel=ERROR"
 
@@ -31,8 +31,8 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session")
 def debian():
-    run(Path(ROOT, "scripts/lib/debian.sh"), WORK / "bookworm", "bookworm", *PACKAGES.split(","))
-    return WORK / "bookworm"
+    run(Path(ROOT, "scripts/lib/debian.sh"), WORK / "debian", "bookworm", *PACKAGES.split(","))
+    return WORK / "debian"
 
 
 def on(host, line):

@@ -2,7 +2,7 @@
 """The program in the containers of scripts/checks/check_containers.sh.
 
 serve       an HTTP and a gRPC server, which respond with their caller, or at /name with their host's name
-reach HOST  prints each project whose services it reaches at the listeners of HOST, with their protocols
+reach       prints each project whose services it reaches by name on their usual ports, with their protocols
 idle        writes to $DATABASE_URL when it starts and when it is stopped, with one attempt each
 """
 
@@ -48,33 +48,53 @@ def psql(target: str, query: str) -> bool:
     return subprocess.run(["psql", target, "-c", query], capture_output=True, timeout=TIMEOUT).returncode == 0
 
 
-def over_tcp(host: str, project: str) -> bool:
-    return psql(f"postgresql://shop@{host}:{15433 + PROJECTS.index(project)}/postgres", "select 1")
+def host_name(service: str) -> str:
+    """Returns the service's name. Exits if the name is unknown, which would otherwise pass for a denial."""
+    name = f"{service}.p2p.internal"
+    try:
+        socket.gethostbyname(name)
+    except socket.gaierror:
+        sys.exit(f"cannot resolve {name}")
+    return name
 
 
-def over_http(host: str, project: str) -> bool:
-    with urlopen(f"http://{host}:{18081 + PROJECTS.index(project)}/", timeout=TIMEOUT) as response:
+def over_tcp(project: str) -> bool:
+    host = host_name(f"db.{project}")
+    return psql(f"postgresql://shop@{host}/postgres", "select 1")
+
+
+def over_http(project: str) -> bool:
+    host = host_name(f"{project}-web")
+    with urlopen(f"http://{host}/", timeout=TIMEOUT) as response:
         assert response.read().decode().strip().endswith(f"/workload/{project}")
     return True
 
 
-def over_grpc(host: str, project: str) -> bool:
-    with grpc.insecure_channel(f"{host}:8000") as channel:
+def over_grpc(project: str) -> bool:
+    host = host_name("grpc")
+    with grpc.insecure_channel(f"{host}:50051") as channel:
         caller = channel.unary_unary(f"/{project}.Who/Ask")(b"", timeout=TIMEOUT)
     assert caller.decode().endswith(f"/workload/{project}")
     return True
 
 
-def reach(host: str) -> None:
-    def is_served(call: Callable[[str, str], bool], project: str) -> bool:
+def reach() -> None:
+    def is_served(call: Callable[[str], bool], project: str) -> bool:
         try:
-            return call(host, project)
-        except (OSError, HTTPException, grpc.RpcError):
+            return call(project)
+        except (OSError, HTTPException, grpc.RpcError, subprocess.TimeoutExpired):
             return False
 
     calls = {"tcp": over_tcp, "http": over_http, "grpc": over_grpc}
+    # In parallel, because each call whose packets are dropped takes the whole timeout.
+    with ThreadPoolExecutor(len(PROJECTS) * len(calls)) as pool:
+        served = {
+            (project, name): pool.submit(is_served, call, project)
+            for project in PROJECTS
+            for name, call in calls.items()
+        }
     for project in PROJECTS:
-        if protocols := [name for name, call in calls.items() if is_served(call, project)]:
+        if protocols := [name for name in calls if served[project, name].result()]:
             print(f"{project}:", *protocols)
 
 
@@ -86,5 +106,5 @@ def idle() -> None:
     psql(url, "insert into writes values ('stop')")
 
 
-MODES: dict[str, Callable[..., None]] = {"serve": serve, "reach": reach, "idle": idle}
-MODES[sys.argv[1]](*sys.argv[2:])
+MODES: dict[str, Callable[[], None]] = {"serve": serve, "reach": reach, "idle": idle}
+MODES[sys.argv[1]]()
