@@ -212,6 +212,12 @@ impl LiveConfig {
         let listeners = &self.parts.listeners;
         // A reload may give a listener a problem.
         let mut reloaded = self.config.subscribe();
+        let reopen = || {
+            let config = self.config();
+            // `retry` reports the node's own listeners that fail.
+            let (own, _failed) = self.parts.server.listeners().bind(&config.listeners);
+            listeners.open(&config, own);
+        };
         // The loop ends only if a sender is gone. Its last timer repeats the check of the host, which others may change.
         let follow = async {
             loop {
@@ -219,15 +225,13 @@ impl LiveConfig {
                 let version =
                     policy_status.borrow_and_update().enforced.as_ref().map_or(0, |stamp| stamp.version);
                 if listeners.read_policy() || listeners.has_problem() || listeners.has_new_sockets() {
-                    let config = self.config();
-                    // `retry` reports the node's own listeners that fail.
-                    let (own, _failed) = self.parts.server.listeners().bind(&config.listeners);
-                    listeners.open(&config, own);
+                    reopen();
                 }
                 drop(applied);
                 listeners.repair_host().await;
                 if listeners.has_new_sockets() {
-                    continue;
+                    let _applied = self.applied.lock().await;
+                    reopen();
                 }
                 listeners.record_followed(version);
                 let changed = tokio::select! {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Minimum timeout for requests that make a node read its files or call all members. It does not apply with the option `strict`,
 /// which p2pctl sets if the user has given a timeout.
-const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+pub(super) const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Connection {
     /// Facts about the connected node.

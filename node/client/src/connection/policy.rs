@@ -1,6 +1,6 @@
 //! Requests about the cluster's policy.
 
-use super::Connection;
+use super::{Connection, node::SLOW_REQUEST_TIMEOUT};
 use crate::CallError;
 use p2p_proto::v1::{
     ApplyPolicyRequest, CheckPolicyRequest, CheckPolicyResponse, ExplainRequest, ExplainResponse,
@@ -28,10 +28,11 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// Replaces the policy, at the connected coordinator.
+    /// Replaces the policy, at the connected coordinator, which waits until the members enforce it and have opened its listeners.
     pub async fn apply_policy(&self, request: ApplyPolicyRequest) -> Result<PolicyInfo, CallError> {
-        let response = PolicyServiceClient::new(self.channel()).apply_policy(self.request(request)).await;
-        self.message_of(response).await
+        let extended = self.with_timeout_at_least(SLOW_REQUEST_TIMEOUT);
+        let response = PolicyServiceClient::new(self.channel()).apply_policy(extended.request(request)).await;
+        extended.message_of(response).await
     }
 
     /// What the connected node would do with a call, and why.

@@ -13,8 +13,8 @@ use p2p_types::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tonic::Status;
 
-/// How long the members have to respond.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the members have to respond. One whose firewall blocks its names first waits for its test connections.
+const TIMEOUT: Duration = Duration::from_secs(8);
 /// The limit of a member's reason, in characters. It leaves room for the longest advice that a node gives.
 const REASON_MAX: usize = 1000;
 
@@ -122,7 +122,7 @@ fn first_problem(node: &NodeId, added: &[AddedListener<'_>], listed: &[ListenerI
         }
         if !info.name_problem.is_empty() && !info.is_address_only {
             return Some(format!(
-                "it cannot resolve the name of the listener {}: {}",
+                "the name of the listener {} does not work there: {}",
                 entry.described(),
                 truncate(&info.name_problem)
             ));
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(problem(true), None);
         assert_eq!(
             problem(false).unwrap(),
-            "it cannot resolve the name of the listener db.p2p.internal for db: no p2p-host"
+            "the name of the listener db.p2p.internal for db does not work there: no p2p-host"
         );
     }
 }
