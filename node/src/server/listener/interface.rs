@@ -21,6 +21,10 @@ pub(super) enum UnknownClient {
     NoBridge,
     #[error("is on the bridge {0:?}, which has a default route, and so leads to other machines")]
     DefaultRoute(String),
+    #[error(
+        "is not identified without the nftables table p2p_host; `p2pctl doctor` says what this host lacks"
+    )]
+    Unmarked,
     #[error("has no known route: {0}")]
     Lookup(#[from] io::Error),
 }
@@ -62,20 +66,26 @@ pub(super) fn bridge_of(
     container_bridge(route_back.interface).map(Some)
 }
 
-/// The bridge of `peer`, whose SYN to a virtual IP has arrived on `interface`.
-pub(super) fn marked_bridge(interface: Interface, peer: IpAddr) -> Result<Arc<str>, UnknownClient> {
+/// The bridge of `peer`, which has connected to a virtual IP. `marked` is the interface on which its SYN has arrived, if the SYN has
+/// a mark.
+pub(super) fn bridge_at_virtual_ip(
+    marked: Option<Interface>,
+    peer: IpAddr,
+) -> Result<Arc<str>, UnknownClient> {
     // A container must never get the trust that the node gives to loopback.
     if peer.is_loopback() {
         return Err(UnknownClient::NoBridge);
     }
-    // A masqueraded container has an address of this host. Any other client must be directly on the bridge, or the peers of a VPN
-    // that ends in a container would pass for that container.
     let route_back = Route::between(HOST_IP.into(), peer)?;
-    let is_on_bridge = route_back.interface == interface && !route_back.has_gateway;
-    if !route_back.is_local && !is_on_bridge {
+    // A masqueraded container has an address of this host, so only the mark names its bridge.
+    if route_back.is_local {
+        return container_bridge(marked.ok_or(UnknownClient::Unmarked)?);
+    }
+    // Any other client must be directly on the bridge, or the peers of a VPN that ends in a container would pass for that container.
+    if route_back.has_gateway || marked.is_some_and(|interface| interface != route_back.interface) {
         return Err(UnknownClient::NoBridge);
     }
-    container_bridge(interface)
+    container_bridge(route_back.interface)
 }
 
 /// The name of `interface`, if it is a bridge that does not lead to other machines.

@@ -73,23 +73,16 @@ impl Server {
     /// listener's own address, a client that is neither a user nor a container is refused.
     fn identify_at_virtual_ip(&self, port: &Port, accepted: &Accepted) -> Result<ClientOrigin, String> {
         let peer = accepted.peer;
-        let uid = match p2p_heap::take_saved_syn(&accepted.stream).and_then(|syn| syn_mark::proven_mark(&syn))
-        {
+        let mark = p2p_heap::take_saved_syn(&accepted.stream).and_then(|syn| syn_mark::proven_mark(&syn));
+        if mark.is_none() {
+            self.listeners.unmarked_client.notify_one();
+        }
+        let uid = match mark {
             Some(Mark::User(uid)) => uid,
-            Some(Mark::Interface(index)) => {
-                let bridge = interface::marked_bridge(Interface(index), peer.ip())
-                    .map_err(|error| format!("{peer} {error}"))?;
-                return Ok(ClientOrigin {
-                    address: peer.ip(),
-                    uid: None,
-                    bridge: Some(bridge),
-                    closed_early: false,
-                });
-            }
-            None => {
-                self.listeners.unmarked_client.notify_one();
-                unmarked_user(port, accepted)?
-            }
+            Some(Mark::Interface(index)) => return container_origin(Some(Interface(index)), peer),
+            // Only programs of this host connect from that address.
+            None if peer.ip() == HOST_IP => unmarked_user(port, accepted)?,
+            None => return container_origin(None, peer),
         };
         if let Some(name) = &port.config.name {
             *lock(&self.listeners.host_clients).entry(name.clone()).or_default() += 1;
@@ -104,15 +97,16 @@ impl Server {
     }
 }
 
-/// The user of a client of a virtual IP whose SYN has no mark. Only programs of this host connect from [`HOST_IP`].
+/// The origin of a client of a virtual IP that is no program of this host.
+fn container_origin(marked: Option<Interface>, peer: SocketAddr) -> Result<ClientOrigin, String> {
+    let bridge =
+        interface::bridge_at_virtual_ip(marked, peer.ip()).map_err(|error| format!("{peer} {error}"))?;
+    Ok(ClientOrigin { address: peer.ip(), uid: None, bridge: Some(bridge), closed_early: false })
+}
+
+/// The user of a program of this host, whose SYN to a virtual IP has no mark.
 fn unmarked_user(port: &Port, accepted: &Accepted) -> Result<u32, String> {
     let peer = accepted.peer;
-    let unknown = format!(
-        "{peer} is not identified without the nftables table p2p_host; `p2pctl doctor` says what this host lacks"
-    );
-    if peer.ip() != HOST_IP {
-        return Err(unknown);
-    }
     let local = accepted.stream.local_addr().map_err(|error| format!("{peer} is gone: {error}"))?;
     if let Some(uid) = owner_of_socket(port, accepted, local) {
         return Ok(uid);
@@ -121,7 +115,7 @@ fn unmarked_user(port: &Port, accepted: &Accepted) -> Result<u32, String> {
         port.activity.record_drop();
         return Err(CLOSED_EARLY.to_owned());
     }
-    Err(unknown)
+    Err(format!("{peer} {}", interface::UnknownClient::Unmarked))
 }
 
 /// The user who owns the client's socket, which is connected to `local`.

@@ -92,6 +92,17 @@ pub(super) fn socket_address(ip: Ipv4Addr) -> SocketAddr {
     SocketAddr::from((ip, PORT))
 }
 
+#[cfg(target_os = "linux")]
+pub(super) fn is_paused(socket: &TcpListener) -> bool {
+    rustix::net::sockopt::socket_acceptconn(socket) == Ok(false)
+}
+
+/// Only Linux has virtual IPs.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn is_paused(_socket: &TcpListener) -> bool {
+    false
+}
+
 /// Makes `socket` take connections, whether it was paused or not.
 pub(super) fn resume(socket: &TcpListener) {
     if let Err(error) = rustix::net::listen(socket, BACKLOG) {

@@ -172,7 +172,7 @@ impl Parking {
         }
     }
 
-    fn is_restarting(&self) -> bool {
+    pub(in crate::server) fn is_restarting(&self) -> bool {
         *self.restart.borrow() != RestartStage::None
     }
 
