@@ -131,6 +131,7 @@ def hosts(network: None, stack: ExitStack) -> Callable[..., list[Host]]:
     """Sets up a cluster of hosts, the first a coordinator. Keywords are settings."""
 
     def create(*names: str, **settings: object) -> list[Host]:
+        assert namespaces.is_inside(), "a fixture also runs outside the namespaces, so only a test may create hosts"
         created = [Host(name, number) for number, name in enumerate(names, 1)]
         for host in created:
             stack.callback(host.power_off)

@@ -167,6 +167,6 @@ mod tests {
         let last_stage = image.rsplit("\nFROM ").next().expect("a stage");
         assert!(last_stage.contains("--no-install-recommends ca-certificates "));
         let package = include_str!("../../../../scripts/build_release.sh");
-        assert!(package.contains("\nRecommends: ca-certificates, "));
+        assert!(package.contains("\nRecommends: ca-certificates\n"));
     }
 }
