@@ -49,7 +49,7 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
         json.dump(policy, file)
     # This node has no p2p-host.
     assert cluster.attempt("policy", "apply", "policy.yaml").returncode == 6
-    assert f"does not resolve, so connect to 127.128.0.1:{port}" in cluster.attempt("listeners", "list").stderr
+    assert f"does not work, so connect to 127.128.0.1:{port}" in cluster.attempt("listeners", "list").stderr
 
     named = f"http://shop-api.p2p.internal:{port}"
     rules = "--host-resolver-rules=MAP *.p2p.internal 127.128.0.1, MAP shop.example 127.128.0.1, MAP *.example 127.0.0.1"

@@ -41,7 +41,7 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 const NO_MARK: &str =
     "its nftables table is loaded, but a test connection on loopback arrives without its mark";
-const NO_WAY: &str = "a test connection through p2pnames0 does not arrive; the host's firewall must allow output on that interface";
+const NO_WAY: &str = "a test connection through p2pnames0 does not arrive; the host's firewall must allow output on that interface, as `ufw allow out on p2pnames0` does";
 
 /// What a round remembers for the next.
 #[derive(Debug, Default)]

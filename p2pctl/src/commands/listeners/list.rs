@@ -75,7 +75,7 @@ pub(super) async fn run(session: &Session<'_>, output: &Output) -> Outcome {
     Ok(Exit::Success)
 }
 
-/// Why `listener` is not open, or else why its name does not resolve.
+/// Why `listener` is not open, or else why its name does not work.
 fn problem_note(listener: &ListenerInfo) -> Option<String> {
     let ListenerInfo { name, listen, problem, name_problem, .. } = listener;
     if !problem.is_empty() {
@@ -89,7 +89,7 @@ fn problem_note(listener: &ListenerInfo) -> Option<String> {
         return None;
     }
     let prefix = if listener.is_address_only { "" } else { "warning: " };
-    Some(format!("{prefix}{name} does not resolve, so connect to {listen}: {name_problem}"))
+    Some(format!("{prefix}{name} does not work, so connect to {listen}: {name_problem}"))
 }
 
 /// What clients connect to: the listener's name if that works on any port, its name and port if the name resolves, or else its
