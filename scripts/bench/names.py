@@ -69,16 +69,16 @@ def requests_per_second(web: Host, options: str) -> float:
 
 def measure(web: Host, path: str) -> dict[str, float]:
     return {
-        "new connection and one PING, µs": 1e6 / requests_per_second(web, f"{path} -t ping_mbulk -n 2000 -k 0"),
-        "round trip, µs": 1e6 / requests_per_second(web, f"{path} -t ping_mbulk -n 20000"),
-        "GET of 1 MiB values, MiB/s": requests_per_second(web, f"{path} -t set,get -n 500 -d {MEBIBYTE}"),
+        "new connection and one PING, µs": 1e6 / requests_per_second(web, f"{path} -t ping_mbulk -n 200 -k 0"),
+        "round trip, µs": 1e6 / requests_per_second(web, f"{path} -t ping_mbulk -n 3000"),
+        "GET of 1 MiB values, MiB/s": requests_per_second(web, f"{path} -t set,get -n 200 -d {MEBIBYTE}"),
     }
 
 
 def main() -> int | None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=Path, metavar="DIR", help="default: build them in the release profile")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=9)
     arguments = parser.parse_args()
     folder = Path(arguments.binaries or binaries(True)).resolve()
     if not namespaces.is_inside():
