@@ -6,6 +6,7 @@
 //! | [`commands`] | one file per verb: its arguments, its help, its implementation |
 //! | [`session`] | connects as the global flags say, and turns connection errors into advice |
 //! | [`output`] | everything that is printed: tables, JSON, YAML, errors |
+//! | [`consent`] | stops a command that would do more than its arguments name |
 //! | [`context`] | named connection settings, and the defaults without any |
 //! | [`error`] | failures and the exit codes that scripts rely on |
 //! | [`files`] | atomic file writes |
@@ -16,6 +17,7 @@
 
 mod cli;
 mod commands;
+mod consent;
 mod context;
 mod error;
 mod files;

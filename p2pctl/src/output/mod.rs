@@ -302,10 +302,20 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());
     }
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if !can_prompt() {
         let message = "nothing was done: this needs confirmation, but there is no terminal to ask on";
         return Err(Failure::usage(message).hint_unchanged(&format!("{question} Pass --yes to confirm")));
     }
+    prompt(question)
+}
+
+/// Whether a user at a terminal can respond to [`prompt`].
+pub(crate) fn can_prompt() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks `question` on the terminal, and fails unless the user agrees.
+pub(crate) fn prompt(question: &str) -> Result<(), Failure> {
     let mut stderr = io::stderr();
     let prompted = write!(stderr, "{} [y/N] ", printable(question)).and_then(|()| stderr.flush());
     let mut response = String::new();
