@@ -52,7 +52,9 @@ def test_only_own_and_allowed_pages_reach_a_named_service(new_cluster, stack):
     assert f"does not work, so connect to 127.128.0.1:{port}" in cluster.attempt("listeners", "list").stderr
 
     named = f"http://shop-api.p2p.internal:{port}"
-    rules = "--host-resolver-rules=MAP *.p2p.internal 127.128.0.1, MAP shop.example 127.128.0.1, MAP *.example 127.0.0.1"
+    rules = (
+        "--host-resolver-rules=MAP *.p2p.internal 127.128.0.1, MAP shop.example 127.128.0.1, MAP *.example 127.0.0.1"
+    )
     with Browser("--no-proxy-server", rules) as browser:
         for page, name, referrer_policy in (
             (named, "own", ""),

@@ -108,7 +108,9 @@ def test_the_name_of_a_tcp_service_refuses_clients_while_the_service_is_down(hos
     db.run(f"p2pctl policy allow logs {SHOP} --by-name")
 
     def is_refused():
-        return "ConnectionRefusedError" in web.attempt(f"{SHORT_LIVED} send logs.p2p.internal 514 1 line", "shop").stderr
+        return (
+            "ConnectionRefusedError" in web.attempt(f"{SHORT_LIVED} send logs.p2p.internal 514 1 line", "shop").stderr
+        )
 
     assert not is_refused()
     db.stop("server")

@@ -30,7 +30,9 @@ class Site:
         self.db.run("p2pctl services register pages --upstream tcp://127.0.0.1:5140")
         self.db.run("p2pctl policy allow pages --workload wiki --interface br-wiki --nodes web-1 --by-name")
         self.db.run("p2pctl policy allow logs --workload cron --user root --nodes web-1")
-        self.allowed = self.db.attempt("p2pctl policy allow logs --workload shop --interface br-shop --nodes web-1 --by-name")
+        self.allowed = self.db.attempt(
+            "p2pctl policy allow logs --workload shop --interface br-shop --nodes web-1 --by-name"
+        )
         self.address = self.web.run("getent ahostsv4 logs.p2p.internal").split()[0]
 
     def add_machine(self, name, subnet, bridge=None):
