@@ -2,7 +2,8 @@
 """Measures Redis by its name, beside its listener's loopback port and two haproxies.
 
 Prints a table: a new connection, a round trip, and the throughput of large values. The paths take turns; each figure is
-the median of the rounds. Runs two hosts in namespaces of its own. Needs root, nftables, haproxy, and Redis or micromamba.
+the median of the rounds. Runs two hosts in namespaces of its own. Needs root, nftables, haproxy, and Redis or
+micromamba.
 """
 
 import argparse
