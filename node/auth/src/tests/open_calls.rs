@@ -61,3 +61,34 @@ async fn a_reload_that_comes_before_the_first_poll_ends_a_connection() {
     let mut denial = auth.wait_for_denial(&caller, &GREET.parse().unwrap(), Recheck::OnAnyChange);
     assert!(has_ended(&mut denial).await);
 }
+
+/// A policy that lets only `nodes` provide the service of [`GREET`].
+fn with_providers(nodes: &str) -> String {
+    format!("{ALLOWS_WORKERS}\nproviders: [{{services: [demo.Greeter], nodes: [{nodes}]}}]")
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_enforced_policy_that_excludes_its_provider_ends_a_call() {
+    for recheck in [Recheck::OnNewPolicy, Recheck::OnAnyChange] {
+        let (auth, caller) = admitted_call();
+        let path = GREET.parse().unwrap();
+        let mut denial = auth.wait_for_denial(&caller, &path, recheck);
+        auth.bind_provider(&caller, &path, &"staging".parse().unwrap()).expect("no entry yet");
+        let audited = format!("{}\nmode: audit", with_providers("prod"));
+        for harmless in [with_providers("prod, staging"), with_providers("staging"), audited] {
+            set_policy(&auth, &harmless);
+            assert!(!has_ended(&mut denial).await, "{harmless}");
+        }
+        set_policy(&auth, &with_providers("prod"));
+        assert!(has_ended(&mut denial).await, "{recheck:?}");
+    }
+}
+
+#[test]
+fn a_call_cannot_go_to_a_provider_that_was_excluded_after_its_choice() {
+    let (auth, caller) = admitted_call();
+    set_policy(&auth, &with_providers("prod"));
+    let bind = |node: &str| auth.bind_provider(&caller, &GREET.parse().unwrap(), &node.parse().unwrap());
+    assert!(bind("staging").is_err());
+    assert!(bind("prod").is_ok());
+}

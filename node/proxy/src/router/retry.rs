@@ -115,6 +115,8 @@ impl Call<'_> {
                     self.attempt(endpoint, copy, reserved_slot.take(), send_state, now)
                 });
             } else if running.is_empty() {
+                // The call may go on to wait in the queue, where the removal of its last provider must not end it.
+                self.caller.unbind_provider();
                 if let Some(offer) = self.offer_to_wait(&mut failures.for_caller) {
                     return Ok(offer);
                 }
@@ -151,7 +153,20 @@ impl Call<'_> {
             }
             now = Instant::now();
         };
-        self.finish(response, &observer)
+        let (response, provider) = self.finish(response, &observer)?;
+        // The call is bound to its latest attempt, but an earlier attempt may have overtaken its hedge.
+        if attempts.tried().len() > 1 {
+            self.bind_provider(&provider)?;
+        }
+        Ok((response, provider))
+    }
+
+    /// [`Router::bind_provider`], except for a unary call, which ends soon anyway.
+    pub(super) fn bind_provider(&self, provider: &NodeId) -> Result<(), Fault> {
+        if self.call_kind() == CallKind::Unary {
+            return Ok(());
+        }
+        self.router.bind_provider(self.method, self.caller, provider)
     }
 
     /// Chooses the endpoint of a hedge, and rewinds `request` for it. `None` if no hedge is due, or the beginning of `request` is

@@ -210,6 +210,12 @@ impl<'a> Client<'a> {
         let claim = async {
             let mut delay = Duration::ZERO;
             loop {
+                // A claim names its provider, so the registry does not keep it away from an excluded one.
+                if parked.id.is_some()
+                    && let Err(excluded) = self.stack.auth.check_provider(&self.path, provider)
+                {
+                    return Err(cannot_resume(&excluded.message));
+                }
                 // The socket counts as an open connection while it waits.
                 let slot = parking.limits.enter_parked_connection(None);
                 let provider_is_back = async {

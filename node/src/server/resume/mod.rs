@@ -228,7 +228,10 @@ impl Parking {
             (Resume::Claim(..), Some(provider)) => {
                 self.router.resume_at(provider, method, caller, request).await?
             }
-            (Resume::Claim(id, progress), None) => self.claim(id, progress, method, caller, request)?,
+            (Resume::Claim(id, progress), None) => {
+                self.router.bind_provider(method, caller, self.registry.node())?;
+                self.claim(id, progress, method, caller, request)?
+            }
         };
         self.grant(call, caller, &mut response);
         Ok(response)
