@@ -43,7 +43,8 @@ pub(crate) struct RotateArgs {
     /// Continue without waiting for these nodes
     #[arg(long = "force", value_name = "NODE", num_args = 1..)]
     force: Vec<NodeId>,
-    /// Advance as far as possible, then list the nodes that the rotation is waiting for and exit
+    /// Advance as far as possible, then list the nodes that the rotation is waiting for and exit. A new rotation
+    /// always pauses at its first step, so that you can give clients both roots
     #[arg(long)]
     no_wait: bool,
     /// Only show the status of the rotation
@@ -81,7 +82,8 @@ pub(crate) async fn run(args: &RotateArgs, session: &Session<'_>, output: &Outpu
         // If the final response is lost, repeating `Begin` would start another rotation.
         action = RotateCaAction::GoOn;
         let line = progress(&status);
-        if line != last_line {
+        // The pause at the first step is not worth a line if it waits for nobody.
+        if line != last_line && !status.waiting_for.is_empty() {
             output.note(&line);
             if last_line.is_empty() {
                 output.note("To go on without a host that is gone, run this again with --force NODE.");

@@ -10,7 +10,8 @@
 //! Coordinators that are present sign their revocations again below the new root. This coordinator takes over the revocations of
 //! absent coordinators before the old root is dropped, since nodes that join later could not verify the old signatures.
 //!
-//! Each call advances the rotation as far as possible and returns the members that it waits for. Progress is stored on
+//! The call that publishes the first bundle stops there, so that the admin can give clients both roots. Each later call
+//! advances the rotation as far as possible and returns the members that it waits for. Progress is stored on
 //! disk (`ca_rotation.json`), so a call that was interrupted can be repeated, even after a restart. Members that were
 //! seen once are waited for during `REMEMBER_SECONDS`, even when the view has forgotten them, so that a node that
 //! returns after a week still finds its cluster; naming them explicitly skips them, and so does a retirement or eviction.
@@ -318,7 +319,7 @@ impl Rotation {
         Ok(())
     }
 
-    /// Takes the remaining steps, until a step has to wait for a member that is not `forced`.
+    /// Takes the remaining steps, until a step has to wait for a member that is not `forced`, or has published the new root.
     fn advance(
         &self,
         progress: &mut StoredProgress,
@@ -327,9 +328,11 @@ impl Rotation {
         now: UnixTime,
     ) -> Result<RotateCaStatus, RotationError> {
         if running.step == Phase::Spreading {
+            // Clients that trust `ca_cert.pem` are no members. They need a pause even if no member is waited for.
+            let is_new_root_unpublished = self.anchors.serial() < running.serial;
             self.adopt_bundle(&running, Roots::OldAndNew, now)?;
             self.update_readiness(&mut running, now)?;
-            if is_waiting(&running, forced) {
+            if is_new_root_unpublished || is_waiting(&running, forced) {
                 progress.save(Some(running.clone()))?;
                 return Ok(self.status(Some(&running), forced));
             }

@@ -177,8 +177,22 @@ async fn each_step_waits_for_every_member_and_can_be_resumed() {
     let rig = rig.restart();
     assert_eq!(rig.run(RotationAction::Status, &[]).await, (RotationStep::Idle, vec![], 3));
     rig.set_members(&[]);
-    assert_eq!(rig.run(RotationAction::Start, &[]).await, (RotationStep::Done, vec![], 6));
+    rig.run(RotationAction::Start, &[]).await;
+    assert_eq!(rig.run(RotationAction::Resume, &[]).await, (RotationStep::Done, vec![], 6));
     assert_ne!(rig.ca().cert_pem(), new.cert_pem());
+}
+
+#[tokio::test]
+async fn a_rotation_pauses_with_both_roots_although_it_waits_for_nobody() {
+    for forced in [&[][..], &["gone"]] {
+        let rig = rig();
+        let old = rig.ca();
+        let members: Vec<_> = forced.iter().map(|name| (*name, 0, &old)).collect();
+        rig.set_members(&members);
+        assert_eq!(rig.run(RotationAction::Start, forced).await, (RotationStep::Spreading, vec![], 1));
+        assert_eq!((rig.roots(), rig.ca().cert_pem()), (2, old.cert_pem()), "the old root issues");
+        assert_eq!(rig.run(RotationAction::Start, forced).await, (RotationStep::Done, vec![], 3));
+    }
 }
 
 #[tokio::test]
@@ -188,8 +202,9 @@ async fn the_old_root_stays_until_what_others_have_revoked_is_signed_here() {
     };
     let rig = rig().restart_with(Box::new(full));
     rig.set_members(&[("gone", 0, &rig.ca())]);
+    rig.run(RotationAction::Start, &["gone"]).await;
     let forced = BTreeSet::from(["gone".parse().unwrap()]);
-    let fault = rig.rotation.run(RotationAction::Start, forced).await.unwrap_err();
+    let fault = rig.rotation.run(RotationAction::Resume, forced).await.unwrap_err();
     assert!(fault.message.ends_with("no room for what 1 revoked"), "{fault}");
     assert_eq!(rig.roots(), 2);
     assert_eq!(rig.restart().run(RotationAction::Resume, &["gone"]).await, (RotationStep::Done, vec![], 3));
