@@ -114,6 +114,21 @@ def test_after_a_power_cut_only_the_host_that_has_not_retired_is_down(new_cluste
         await_findings(node)
 
 
+def test_a_retired_hosts_service_is_missed_only_if_another_host_has_lost_it(new_cluster, offering):
+    cluster = new_cluster("c", "retired", "db")
+    services = offering("orders")["services"] + offering("jobs")["services"]
+    first, db = cluster.start("c"), cluster.start("db", settings=offering("orders"))
+    settings = {"state_directory": os.path.abspath(f"host/{STATE}"), "services": services}
+    await_alive([first, db, cluster.start("retired", settings=settings)])
+    wait_for(lambda: len(member(first, "retired").get("services", [])) == 2, "both services are announced")
+    subprocess.run(["p2pctl", "leave", "--yes", "--root=host"], check=True)
+    # This stop comes later, so the grace period for a restart of the retired node is over when the finding appears.
+    db.stop()
+    await_findings(first, ("no_provider", "orders"))
+    cluster.p2pctl("cluster", "forget", "db", "--yes")
+    await_findings(first)
+
+
 def test_a_coordinator_forgets_a_host_that_only_others_know(new_cluster):
     cluster = new_cluster("c", "w", "gone")
     first, worker, gone = nodes = list(map(cluster.start, ["c", "w", "gone"]))

@@ -11,15 +11,15 @@ use p2p_types::{NodeId, ServiceName, unix::unix_now};
 use std::sync::Arc;
 
 /// The members, with their services as routing sees them. An unresponsive service loses its entry in `service_states`, and so is
-/// listed as serving, since it gets calls as a last resort. A member that has left keeps only the services whose instance is
-/// reported as missing: all if it is expected back, and else those whose last instance it had.
+/// listed as serving, since it gets calls as a last resort. A member that has left keeps its services only if it is expected
+/// back. Whoever retires a host accepts the loss of its services, which `p2pctl leave` names before it asks.
 pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| {
         let mut members = cluster::listed(gossip, expected, view, |_| true);
         for member in &mut members {
             let Ok(node) = member.node_id.parse::<NodeId>() else { continue };
-            if member.state() == MemberState::Left {
-                member.services.retain(|service| expected.misses(&node, service));
+            if member.state() == MemberState::Left && expected.get(&node).is_none() {
+                member.services.clear();
             }
             let records =
                 view.members.get(&node).into_iter().flat_map(|published| &published.records.services);

@@ -27,6 +27,9 @@ pub(crate) struct ForgetArgs {
     /// Id of the node, as shown by `cluster nodes`
     #[arg(value_name = "NODE")]
     node: p2p_types::NodeId,
+    /// Accepted for scripts, as by `leave` and `cluster evict`; this command never asks for confirmation
+    #[arg(id = "yes", long = "yes", short = 'y')]
+    _yes: bool,
 }
 
 /// The structured output.

@@ -27,7 +27,8 @@ use std::{fs, path::PathBuf};
 ///
 /// Use it before you decommission a host or move the host to another cluster. The node shuts down gracefully,
 /// so calls in flight finish. The other nodes no longer expect the node to be running. Before it asks
-/// for confirmation, the command names the services that no other host serves.
+/// for confirmation, the command names the services that no other host serves. Once you confirm, their
+/// loss triggers no alert.
 ///
 /// The node's configuration, certificates and state are kept unless you pass --purge. To bring the node back,
 /// run `systemctl enable --now p2p-node`. Then repeat `p2pctl init` or `p2pctl join`, which restores

@@ -21,7 +21,7 @@ use super::{
     members::gone::PURGE_AFTER,
 };
 use p2p_proto::v1::{MemberState, ServiceState};
-use p2p_types::{Epoch, NodeId, ServiceName};
+use p2p_types::{Epoch, NodeId};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The maximum number of members in the list.
@@ -35,8 +35,6 @@ pub struct Expectations {
     members: ExpectedMembers,
     /// How long a stopped member may stay away before it is overdue: the setting `member_absent_after`.
     pub absent_after: Duration,
-    /// For each member that has just retired, the services whose last instance it had.
-    last_instances: BTreeMap<NodeId, Vec<ServiceName>>,
     /// Whether `members` has changed since the caller saved them and cleared this flag.
     pub is_unsaved: bool,
 }
@@ -48,12 +46,7 @@ impl Expectations {
         for member in restored.values_mut().filter(|member| member.has_stopped && !member.is_overdue) {
             member.down_since = Some(unix_ms);
         }
-        Self {
-            members: restored,
-            absent_after: Duration::MAX,
-            last_instances: BTreeMap::new(),
-            is_unsaved: true,
-        }
+        Self { members: restored, absent_after: Duration::MAX, is_unsaved: true }
     }
 
     /// Updates the list from `view`. `is_dismissed` says whether a coordinator has retired or evicted a start of a member.
@@ -68,7 +61,7 @@ impl Expectations {
             let is_gone_for_good =
                 is_gone(member) && (has_retired(member) || is_dismissed(node, member.epoch));
             if is_gone_for_good || member.evicted || is_ephemeral(member) {
-                self.remove(view, node, member);
+                self.is_unsaved |= self.members.remove(node).is_some();
                 continue;
             }
             let entry = entry_for(member, saved, services_per_member);
@@ -77,24 +70,7 @@ impl Expectations {
                 self.members.insert(node.clone(), entry);
             }
         }
-        self.last_instances
-            .retain(|node, _| view.members.get(node).is_some_and(|member| has_retired(member)));
         self.mark_overdue_and_expire(view, unix_ms, is_dismissed);
-    }
-
-    /// Stops expecting `node`. If it has retired, remembers the services that no other member provides.
-    fn remove(&mut self, view: &View, node: &NodeId, member: &MemberView) {
-        if self.members.remove(node).is_none() {
-            return;
-        }
-        self.is_unsaved = true;
-        let is_provided = |name: &ServiceName| {
-            view.members.values().any(|other| other.may_serve() && other.records.services.contains_key(name))
-        };
-        if has_retired(member) {
-            let last = member.records.services.keys().filter(|name| !is_provided(name));
-            self.last_instances.insert(node.clone(), last.cloned().collect());
-        }
     }
 
     /// Marks the members that are overdue, and drops the members that are no longer expected.
@@ -198,16 +174,6 @@ impl Expectations {
             return None;
         }
         Some(member.down_since?.saturating_add(millis(self.absent_after)))
-    }
-
-    /// Whether the instance of `service` at `node` is reported as missing: the node is expected back, or has retired with the
-    /// service's last instance. Call this only for a node that has left.
-    pub fn misses(&self, node: &NodeId, service: &str) -> bool {
-        self.members.contains_key(node)
-            || self
-                .last_instances
-                .get(node)
-                .is_some_and(|last| last.iter().any(|name| name.as_str() == service))
     }
 
     /// The list for the next start of the node `own`.

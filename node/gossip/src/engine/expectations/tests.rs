@@ -104,12 +104,12 @@ fn an_earlier_retirement_hides_no_later_start() {
 }
 
 #[test]
-fn a_retired_member_is_missed_only_if_it_had_the_last_instance() {
+fn a_retired_member_is_not_expected_even_if_it_had_the_last_instance() {
     let retired = |name| member(name, Left, NodeRecord { retired: true, ..permanent() });
     let mut expected = having_seen(["a", "b"].map(|name| member(name, Alive, permanent())));
     follow(&mut expected, [retired("a"), member("b", Alive, permanent())], 0);
     follow(&mut expected, [retired("a"), retired("b")], 0);
-    assert_eq!(["a", "b"].map(|name| expected.misses(&node(name), "db")), [false, true]);
+    assert_eq!(["a", "b"].map(|name| expected.get(&node(name)).is_some()), [false, false]);
 }
 
 #[test]
