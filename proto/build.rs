@@ -133,6 +133,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.PolicyInfo.unopened", "#[serde(skip)]")
         .field_attribute("p2p.v1.PolicyInfo.unopened_count", "#[serde(skip)]")
         .field_attribute("p2p.v1.PolicyInfo.from_coordinator", "#[serde(skip)]")
+        .field_attribute("p2p.v1.PolicyInfo.origin", "#[serde(skip)]")
+        .field_attribute("p2p.v1.PolicyInfo.applied_by_caller", "#[serde(skip)]")
         .type_attribute("p2p.v1.ExplainResponse", json)
         .type_attribute("p2p.v1.ExplainedEndpoint", json)
         .type_attribute("p2p.v1.Stats", json)

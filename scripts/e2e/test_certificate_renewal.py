@@ -83,7 +83,7 @@ class Year:
         conditions = {
             "sees all members": lambda name: items(name, "cluster nodes", "state") == ["alive"] * len(self.nodes),
             "holds the eviction": lambda name: "stolen" in items(name, "token revocations", "name"),
-            "holds the policy": lambda name: self.p2pctl(name, "policy get") == POLICY,
+            "holds the policy": lambda name: self.p2pctl(name, "policy get").partition("\n")[2] == POLICY,
             "accepts new tokens": lambda name: all(accepts(name, token) for token in tokens),
         }
         for description, condition in conditions.items():

@@ -56,22 +56,32 @@ def test_a_forgotten_host_is_not_expected_to_get_the_policy(pair):
     assert json.loads(pair.cluster.p2pctl("policy", "default", "allow", "-ojson"))["absent"] == []
 
 
-def test_apply_warns_when_it_replaces_the_version_of_somebody_else(site):
+def test_a_pipeline_stops_only_for_a_direct_edit(site):
     cluster = site.cluster
     token = issue(cluster, "--policy", subject="git")
 
     def merge(comment, flags=""):
         rules = "access: [{methods: [api/*], allow: [dana, erin]}]\nproviders: [{services: [api], nodes: [w1]}]"
         Path("git.yaml").write_text(f"# {comment}\n{rules}\n")
-        done = with_token(cluster, token, f"policy apply git.yaml {flags}")
-        assert done.returncode == 0, done.stderr
-        return done.stderr
+        return with_token(cluster, token, f"policy apply git.yaml {flags}")
 
-    assert "this replaces" not in merge("first") + merge("second")
+    assert [merge("first").returncode, merge("second").returncode] == [0, 0]
     cluster.p2pctl("policy", "disallow", "api", "--caller=dana")
-    assert "warning: this replaces version 3, which spiffe://bench/admin/admin has made" in merge("third")
+    stopped = merge("third")
+    assert stopped.returncode == 2 and "spiffe://bench/admin/admin applied version 3" in stopped.stderr
+    assert merge("third", "--base-version=3").returncode == 0
     cluster.p2pctl("policy", "disallow", "api", "--caller=dana")
-    assert "this replaces" not in merge("fourth", "--base-version=5")
+    assert [merge("fourth", "--yes").returncode, merge("fifth").returncode] == [0, 0]
+
+
+def test_apply_stops_for_a_split_that_has_no_instance(pair, database):
+    routes = "routes: [{methods: [db/*], split: [{labels: {release: v2}, weight: 1}]}]"
+    Path("split.yaml").write_text(f"{pair.cluster.p2pctl('policy', 'get')}\n{routes}\n")
+    stopped = pair.cluster.attempt("policy", "apply", "split.yaml")
+    assert stopped.returncode == 2 and "fail the calls of db" in stopped.stderr, stopped.stderr
+    assert serves(database)
+    pair.cluster.p2pctl("policy", "apply", "split.yaml", "--yes")
+    pair.cluster.p2pctl("policy", "rollback")
 
 
 def test_disallowing_tokens_names_the_subjects_that_remain(binaries, tmp_path):

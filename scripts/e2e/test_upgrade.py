@@ -359,7 +359,7 @@ class Rollout:
             return sorted(member["node_id"] for member in members if services <= set(member["services"])) == PROVIDERS
 
         def has_policy() -> bool:
-            return self.p2pctl(name, "policy get") == self.policy().strip()
+            return bool(json.loads(self.p2pctl(name, "policy get -o json"))["document"] == self.policy())
 
         wait_for(sees_members, f"{name} sees all members alive")
         wait_for(has_revocations, f"{name} lists all revocations")

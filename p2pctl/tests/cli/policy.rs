@@ -25,7 +25,7 @@ fn the_output_of_get_can_be_applied_even_after_rolling_back_the_first_version() 
 
     assert!(host.works(&host.as_admin("policy rollback")).contains("version 2 is enforced on 1 of 1 nodes"));
     let document = host.works(&host.as_admin("policy get"));
-    assert_eq!(document, "mode: enforce\n");
+    assert_eq!(document.split_once('\n').expect("a base line").1, "mode: enforce\n");
     save(&document);
     assert!(host.works(&host.as_admin("policy apply p.yaml")).contains("version 2"));
 }
@@ -44,9 +44,62 @@ fn a_repeated_apply_makes_no_version_and_any_retained_version_can_be_restored() 
     assert!(host.works(&host.as_admin("policy rollback")).contains("+default: deny # good"));
     let history = host.works(&host.as_admin("policy history"));
     assert_eq!(Vec::from_iter(history.lines().skip(1).map(|line| &line[..1])), ["4", "3", "2", "1"]);
-    assert_eq!(host.works(&host.as_admin("policy get --at 3")), "default: deny # bad\n");
+    assert!(host.works(&host.as_admin("policy get --at 3")).ends_with("\ndefault: deny # bad\n"));
     assert!(host.works(&host.as_admin("policy rollback --to 1")).contains("+default: deny # first"));
     assert!(host.fails(&host.as_admin("policy rollback --to 9"), 3).contains("version 9 is not kept"));
+}
+
+#[test]
+fn a_saved_file_is_applied_until_somebody_edits_the_cluster() {
+    let mut host = Host::coordinator();
+    let path = host.path().join("p.yaml");
+    let save = |text: &str| fs::write(&path, text.replace('\n', "\r\n")).expect("written");
+    host.works(&host.as_admin("policy default allow"));
+    let saved = host.works(&host.as_admin("policy get"));
+    for comment in ["first", "second"] {
+        save(&format!("\u{feff}# {comment}\n{saved}"));
+        host.fails(&host.as_admin("policy diff p.yaml --exit-code"), 6);
+        assert!(!host.works(&host.as_admin("policy apply p.yaml")).contains("Based on"));
+        host.works(&host.as_admin("policy diff p.yaml --exit-code"));
+    }
+
+    host.works(&host.as_admin("policy default deny"));
+    host.kill();
+    host.start("c-1");
+    let stop = host.fails(&host.as_admin("policy apply p.yaml"), 2);
+    assert!(stop.contains("-default: deny") && stop.contains("+default: allow"), "{stop}");
+
+    let line = stop.lines().find(|line| line.contains("# Based on policy version 4")).expect(&stop);
+    save(&format!("{line}\ndefault: deny # merged\n"));
+    assert!(host.works(&host.as_admin("policy apply p.yaml")).contains("version 5 is enforced"));
+    save(&saved);
+    host.fails(&host.as_admin("policy apply p.yaml"), 2);
+    host.works(&host.as_admin("policy apply p.yaml --yes"));
+}
+
+#[test]
+fn the_base_line_survives_edits_and_counts_in_line_numbers() {
+    let host = Host::coordinator();
+    let path = host.path().join("p.yaml");
+    host.works(&host.as_admin("policy default allow"));
+    let saved = host.works(&host.as_admin("policy get"));
+    fs::write(&path, format!("{saved}mode: strict\n")).expect("written");
+    assert!(host.fails(&host.as_admin("policy apply p.yaml"), 2).contains("p.yaml: line 3: "));
+
+    fs::write(&path, &saved).expect("written");
+    host.works("policy allow db --caller ci --providers c-1 --file p.yaml");
+    assert_eq!(fs::read_to_string(&path).expect("read").lines().next(), saved.lines().next());
+}
+
+#[test]
+fn apply_stops_if_two_workloads_would_have_one_user() {
+    let host = Host::coordinator();
+    let document = "workloads: {named: {nodes: [c-1], user: root}, by-uid: {nodes: [c-1], user: 0}}\n";
+    fs::write(host.path().join("p.yaml"), document).expect("written");
+    let stop = host.fails(&host.as_admin("policy apply p.yaml"), 2);
+    assert!(stop.contains("only the access of workload by-uid"), "{stop}");
+    host.works(&host.as_admin("policy apply p.yaml --yes"));
+    host.works(&host.as_admin("policy apply p.yaml"));
 }
 
 #[test]

@@ -85,7 +85,10 @@ fn an_older_grant_is_reported_and_stands_in_the_way_of_no_removal_or_rollback() 
     save(&host, &format!("{rules}providers: [{{services: [db], nodes: [c-1]}}]\n"));
     host.works(&host.as_admin("policy apply p.yaml"));
     save(&host, rules);
-    assert!(stderr_of(&host, "policy apply p.yaml").contains("db loses its entry"));
+    assert!(
+        host.fails(&host.as_admin("policy apply p.yaml"), 2).contains("let any node take the calls of db")
+    );
+    assert!(stderr_of(&host, "policy apply p.yaml --yes").contains("db loses its entry"));
     host.works(&host.as_admin("policy disallow api --caller ci"));
 
     save(&host, "default: deny\n");

@@ -8,7 +8,7 @@ use p2p_gossip::{
     policy::{PolicyRefusal, Revision},
 };
 use p2p_identity::NodeIdentity;
-use p2p_proto::v1::{PolicyContent, PolicyStamp};
+use p2p_proto::v1::{PolicyContent, PolicyOrigin, PolicyStamp};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{NodeId, POLICY_CONFLICT, Role, unix::unix_ms};
 use prost::Message as _;
@@ -60,6 +60,7 @@ impl PolicyStore {
         change: Change,
         base: u64,
         applied_by: String,
+        origin: Option<PolicyOrigin>,
     ) -> Result<Arc<Revision>, Fault> {
         let mut stored = self.stored.lock().await;
         let view = self.gossip.view().borrow().clone();
@@ -91,6 +92,7 @@ impl PolicyStore {
             applied_at_ms: unix_ms(),
             applied_by,
             document,
+            origin,
             ..PolicyContent::default()
         };
         let content = match &current {

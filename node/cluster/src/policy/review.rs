@@ -181,17 +181,19 @@ fn missing_providers_error(uncovered: &[UncoveredService]) -> String {
     lines.join("\n")
 }
 
-/// A warning for each service of a member that `policy` excludes, and `before` did not.
+/// A warning for each service of a member that `policy` excludes, and `before` did not, or only in audit mode.
 fn excluded_provider_warnings(policy: &Policy, before: &Policy, members: &Announcements) -> Vec<String> {
+    let ends_audit = before.audit && !policy.audit;
+    let consequence = if policy.audit { "" } else { ", so its open connections and streams are closed" };
     let mut warnings = Vec::new();
     for (node, member) in members {
         for service in &member.services {
             if let Some(line) = policy.excludes(node, service)
-                && before.excludes(node, service).is_none()
+                && (ends_audit || before.excludes(node, service).is_none())
                 && !p2p_types::method::is_reserved(service)
             {
                 warnings.push(format!(
-                    "line {line}: {node} announces {service}, but this entry does not list it"
+                    "line {line}: {node} announces {service}, but this entry does not list it{consequence}"
                 ));
             }
         }
@@ -238,7 +240,12 @@ mod tests {
 
     #[test]
     fn a_provider_that_a_new_entry_leaves_out_is_named() {
-        let review = review("providers: [{services: [db], nodes: [db-*]}]");
-        assert_eq!(review.warnings, ["line 1: 7 announces db, but this entry does not list it"]);
+        let entry = "providers: [{services: [db], nodes: [db-*]}]";
+        let warning = "line 1: 7 announces db, but this entry does not list it";
+        assert_eq!(
+            review(entry).warnings,
+            [format!("{warning}, so its open connections and streams are closed")]
+        );
+        assert_eq!(review(&format!("{entry}\nmode: audit")).warnings, [warning]);
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `inventory` | Does the cluster have what a policy names? |
 //! | `signer` | Which coordinator signs a change? |
+//! | `splits` | Which services would a split leave without an instance? |
 //! | `spread` | Which members enforce a version? |
 //! | `unopened` | Which members have not opened a new listener? |
 //! | `explain` | What would happen to a call? |
@@ -11,6 +12,7 @@
 mod explain;
 mod inventory;
 mod signer;
+mod splits;
 mod spread;
 mod unopened;
 
@@ -87,7 +89,7 @@ impl Policies {
         let started = Instant::now();
         let before = self.auth.cluster_policy().policy().cloned();
         let ForwardPolicyResponse { policy, digest } = self.sign(change, actor).await?;
-        let PolicyInfo { version, document, applied_by, applied_at, .. } = policy.unwrap_or_default();
+        let PolicyInfo { version, document, applied_by, applied_at, origin, .. } = policy.unwrap_or_default();
         // Clients wait 5 s, of which a silent coordinator may have taken three.
         let timeout = SPREAD_TIMEOUT.saturating_sub(started.elapsed()).max(CONFIRM_TIMEOUT);
         let mut counts =
@@ -114,18 +116,24 @@ impl Policies {
             )
             .await;
         }
-        Ok(PolicyInfo { version, document, applied_by, applied_at, ..counts })
+        Ok(PolicyInfo { version, document, applied_by, applied_at, origin, ..counts })
     }
 
-    /// Reviews a policy, and warns of names that the cluster lacks and of workloads that share a Unix user.
+    /// Reviews a policy, and warns of names that the cluster lacks and of workloads that share a Unix user. Also finds
+    /// the services that its splits would leave without an instance.
     async fn check(&self, text: String) -> Result<CheckPolicyResponse, Fault> {
         let stored = self.local.gossip.policy().borrow().versions.current.clone();
+        let before = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
         let Review { document, refusal, uncovered, warnings: of_providers } =
             self.store.review(text, stored).await?;
         let Survey { inventory, same_user, name_support, silent } =
             inventory::of(&self.local, &self.listeners, &document.policy).await;
-        let warnings = tokio::task::spawn_blocking(move || document.warnings(Some(&inventory))).await;
-        let mut warnings = warnings.map_err(Fault::internal)?;
+        let view = self.local.gossip.expected_members().view_without_retired();
+        let compare = move || {
+            (document.warnings(Some(&inventory)), splits::side_effects(&view, &before, &document.policy))
+        };
+        let (mut warnings, side_effects) =
+            tokio::task::spawn_blocking(compare).await.map_err(Fault::internal)?;
         warnings.extend(of_providers);
         warnings.extend(same_user.iter().map(|(one, other)| {
             format!(
@@ -146,6 +154,7 @@ impl Policies {
             refusal: refusal.unwrap_or_default(),
             uncovered,
             name_support,
+            side_effects,
         })
     }
 }
@@ -168,7 +177,8 @@ impl PolicyService for Policies {
             None => PolicyInfo::default(),
         };
         let from_coordinator = self.local.is_coordinator();
-        Ok(Response::new(PolicyInfo { closed, from_coordinator, ..info }))
+        let applied_by_caller = info.applied_by == caller(request.extensions())?.proven().to_string();
+        Ok(Response::new(PolicyInfo { closed, from_coordinator, applied_by_caller, ..info }))
     }
 
     async fn get_policy_history(
@@ -273,6 +283,7 @@ fn info(revision: &Revision, counts: PolicyInfo) -> PolicyInfo {
         document: revision.content.document.clone(),
         applied_by: revision.content.applied_by.clone(),
         applied_at: timestamp(revision.content.applied_at_ms),
+        origin: revision.content.origin,
         ..counts
     }
 }

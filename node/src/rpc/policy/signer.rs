@@ -68,12 +68,14 @@ impl Policies {
         &self,
         request: ForwardPolicyRequest,
     ) -> Result<ForwardPolicyResponse, Status> {
-        let ApplyPolicyRequest { base_version, document, rollback } = request.change.unwrap_or_default();
+        let ApplyPolicyRequest { base_version, document, rollback, origin } =
+            request.change.unwrap_or_default();
         let change = if rollback { Change::Rollback } else { Change::Document(document) };
         let store = self.store.clone();
         // A task of its own applies the change, so that a caller that goes away cannot leave it stored but not spread.
         let applied =
-            tokio::spawn(async move { store.apply(change, base_version, request.applied_by).await }).await;
+            tokio::spawn(async move { store.apply(change, base_version, request.applied_by, origin).await })
+                .await;
         let revision = applied.map_err(Fault::internal).flatten().map_err(|fault| fault.to_status())?;
         Ok(ForwardPolicyResponse {
             policy: Some(info(&revision, PolicyInfo::default())),

@@ -37,7 +37,7 @@ pub(super) async fn apply(admin: &Client, document: &str) {
     let (base_version, rollback) = (current_policy(admin).await.version, document.is_empty());
     let lacks_providers = document.contains("access:") && !document.contains("providers:");
     let document = if lacks_providers { format!("{document}\n{ANY_PROVIDER}") } else { document.to_owned() };
-    let request = ApplyPolicyRequest { base_version, document, rollback };
+    let request = ApplyPolicyRequest { base_version, document, rollback, origin: None };
     policies(admin).apply_policy(request).await.expect("applied");
     eventually("all to enforce it", async || {
         let missing = current_policy(admin).await.missing;
@@ -88,13 +88,13 @@ async fn any_node_finds_out_which_members_enforce_a_version() {
         (certificates.client(&c1, "admin").await, certificates.client(&w1, "admin").await);
     admin.awaits_state("w1", MemberState::Alive).await;
     apply(&admin, &allow("admin")).await;
-    let request = ApplyPolicyRequest { base_version: 1, document: allow("token"), rollback: false };
+    let request = ApplyPolicyRequest { base_version: 1, document: allow("token"), ..Default::default() };
     let applied = policies(&admin).apply_policy(request).await.unwrap().into_inner();
     for info in [applied, current_policy(&at_worker).await] {
         assert_eq!((info.version, info.nodes, info.enforced), (2, 2, 2), "{info:?}");
     }
     w1.signal(Signal::STOP);
-    let request = ApplyPolicyRequest { base_version: 2, document: allow("node"), rollback: false };
+    let request = ApplyPolicyRequest { base_version: 2, document: allow("node"), ..Default::default() };
     let applied = policies(&admin).apply_policy(request).await.unwrap().into_inner();
     assert_eq!((applied.enforced, applied.missing), (1, vec!["w1".to_owned()]));
     w1.signal(Signal::CONT);
@@ -204,7 +204,8 @@ async fn a_new_deny_ends_streams_and_bad_changes_change_nothing() {
         (2, "# default: deny", "is empty"),
         (2, &huge, "256 KiB"),
     ] {
-        let request = ApplyPolicyRequest { base_version, document: document.to_owned(), rollback: false };
+        let request =
+            ApplyPolicyRequest { base_version, document: document.to_owned(), ..Default::default() };
         let refusal = policies(&admin).apply_policy(request).await.unwrap_err();
         assert!(refusal.message().contains(text), "{refusal}");
     }

@@ -1,20 +1,31 @@
 //! `p2pctl policy apply` and `p2pctl policy rollback`
 
 use super::{
-    check::{Reviewed, review},
+    check::{Reviewed, check_at_cluster, review},
     diff::warn_of_lockouts,
-    lockouts,
+    lockouts, side_effects,
 };
 use crate::{
+    consent::SideEffects,
     error::{Exit, Failure, Outcome},
     output::{Output, printable},
     session::Session,
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo};
+use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo, PolicyOrigin};
 use serde::Serialize;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// The origin of a version that does not come from a file.
+pub(super) const DIRECT_EDIT: PolicyOrigin = PolicyOrigin { is_direct_edit: true, file_id: 0 };
+/// How long new labels may take to reach a coordinator. `services register` returns before that, and a script applies its split
+/// right after it.
+const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 
 /// Replaces the cluster's policy with a file
 ///
@@ -27,8 +38,12 @@ use std::{collections::BTreeMap, path::PathBuf};
 /// also rejected if the file newly names a service without an entry in `providers`; the error shows the lines
 /// to add. If the file matches the current policy, no new version is created.
 ///
-/// p2pctl warns you when you replace a version that another person applied. To avoid the warning, pass that
-/// version as --base-version.
+/// The command stops if it would undo a change that the file has not seen. It can tell from the comment with
+/// which `policy get` begins a file. With --base-version, you state which version you have seen instead.
+///
+/// It also stops if a split would leave a serving service without any instance, if a service that the file
+/// names would lose its entry in `providers`, or if two workloads would newly have the same Unix user. It does
+/// not stop for clients that the file locks out.
 ///
 /// Only coordinators apply policies. If necessary, p2pctl finds a coordinator automatically.
 #[derive(Debug, Args)]
@@ -41,6 +56,9 @@ pub(crate) struct ApplyArgs {
     file: PathBuf,
     #[command(flatten)]
     base: BaseVersionArgs,
+    /// Apply the file even if that undoes a change or has another side effect
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Applies an earlier version of the policy again
@@ -85,27 +103,44 @@ struct Applied<'a> {
 
 /// Runs `apply`.
 pub(super) async fn run(args: &ApplyArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let Reviewed { document, mut warnings } = review(&args.file, session, output).await?;
-    let stats = lockouts::statistics(session).await;
-    let PolicyChange { before, after } = change(Some(document), &args.base, session, output).await?;
-    warnings.extend(warn_of_lockouts(&before, &after.document, stats.as_ref(), output));
-    // A user who names the current version as the base has seen it, and needs no warning.
-    if args.base.base_version.is_none() && replaces_version_of_another_user(&before, &after) {
-        let warning = printable(&format!(
-            "this replaces version {}, which {} has made. A change of theirs that is not in {} is undone; check the diff",
-            before.version,
-            before.applied_by,
-            args.file.display()
-        ));
-        output.note(&format!("warning: {warning}"));
-        warnings.push(warning);
+    let mut file = review(&args.file, session, output).await?;
+    if !args.yes && file.check.as_ref().is_some_and(|check| !check.side_effects.is_empty()) {
+        tokio::time::sleep(GOSSIP_DELAY).await;
+        if let Some(check) = check_at_cluster(&file.aligned, session, output).await {
+            file.check = Some(check);
+        }
     }
+    let stats = lockouts::statistics(session).await;
+    let (coordinator, before) = current_at_coordinator(session, output).await?;
+    side_effects_of(args, &file, &before).require_consent(args.yes)?;
+
+    // The base version makes the coordinator refuse the file if the policy has changed since the consent.
+    let request = ApplyPolicyRequest {
+        base_version: args.base.base_version.unwrap_or(before.version),
+        document: file.document,
+        rollback: false,
+        origin: Some(PolicyOrigin {
+            is_direct_edit: false,
+            file_id: file.base.map_or(0, |base| base.file_id),
+        }),
+    };
+    let after = session.response(coordinator.apply_policy(request)).await?;
+    let mut warnings = file.warnings;
+    warnings.extend(warn_of_lockouts(&before, &after.document, stats.as_ref(), output));
     report(&before, &after, &warnings, output)
 }
 
-/// Whether the change has replaced a version that somebody else applied. Version 0 means that there was no policy.
-fn replaces_version_of_another_user(before: &PolicyInfo, after: &PolicyInfo) -> bool {
-    before.version != 0 && before.version != after.version && before.applied_by != after.applied_by
+/// What replacing the `current` version with `file` would do besides what the file asks for.
+fn side_effects_of(args: &ApplyArgs, file: &Reviewed, current: &PolicyInfo) -> SideEffects {
+    let mut effects = SideEffects::default();
+    // A user who names a base version has seen it, and the coordinator refuses any version but the current.
+    if args.base.base_version.is_none() {
+        let name =
+            if args.file == Path::new("-") { "the file".to_owned() } else { args.file.display().to_string() };
+        side_effects::add_unseen_change(&mut effects, file, &name, current);
+    }
+    side_effects::add_consequences(&mut effects, file, current);
+    effects
 }
 
 /// Runs `rollback`.
@@ -115,7 +150,14 @@ pub(super) async fn roll_back(args: &RollbackArgs, session: &Session<'_>, output
         None => None,
     };
     let stats = lockouts::statistics(session).await;
-    let PolicyChange { before, after } = change(document, &args.base, session, output).await?;
+    let (coordinator, before) = current_at_coordinator(session, output).await?;
+    let request = ApplyPolicyRequest {
+        base_version: args.base.base_version.unwrap_or(before.version),
+        rollback: document.is_none(),
+        document: document.unwrap_or_default(),
+        origin: Some(DIRECT_EDIT),
+    };
+    let after = session.response(coordinator.apply_policy(request)).await?;
     // A version from the history is applied even if its tests fail under this release, so errors are only warnings.
     let mut warnings = match p2p_config::policy::review(&after.document) {
         Ok(_) => Vec::new(),
@@ -126,28 +168,21 @@ pub(super) async fn roll_back(args: &RollbackArgs, session: &Session<'_>, output
     report(&before, &after, &warnings, output)
 }
 
-struct PolicyChange {
-    before: PolicyInfo,
-    after: PolicyInfo,
-}
-
-/// Applies `document`. With `None`, rolls back to the previous version.
-async fn change(
-    document: Option<String>,
-    base: &BaseVersionArgs,
+/// A connection to a coordinator, and the current version there.
+pub(super) async fn current_at_coordinator(
     session: &Session<'_>,
     output: &Output,
-) -> Result<PolicyChange, Failure> {
-    let apply = async |connection: &Connection| {
-        let before = connection.policy(GetPolicyRequest::default()).await?;
-        let request = ApplyPolicyRequest {
-            base_version: base.base_version.unwrap_or(before.version),
-            document: document.clone().unwrap_or_default(),
-            rollback: document.is_none(),
-        };
-        Ok(PolicyChange { before, after: connection.apply_policy(request).await? })
+) -> Result<(Connection, PolicyInfo), Failure> {
+    let read = async |connection: &Connection| {
+        let policy = connection.policy(GetPolicyRequest::default()).await?;
+        // Without TLS, no certificate proves the role. Only coordinators respond to a request for the history, so that request
+        // fails at a worker.
+        if connection.endpoint().is_plain() && !policy.from_coordinator {
+            connection.policy_history().await?;
+        }
+        Ok((connection.clone(), policy))
     };
-    session.at_coordinator(output, apply).await
+    session.at_coordinator(output, read).await
 }
 
 /// Prints an applied change, and the nodes that lack it.

@@ -1,5 +1,6 @@
 //! `p2pctl policy check`
 
+use super::base::{Base, PolicyText};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::Output,
@@ -21,6 +22,9 @@ use std::{
 
 /// How long a check waits for the cluster. The check also works without a cluster.
 pub(super) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The size up to which a file is read: the largest policy, and room for its base line.
+const MAX_FILE_BYTES: usize = MAX_POLICY_BYTES + 1024;
 
 /// Validates a policy file and runs the tests in it
 ///
@@ -60,15 +64,32 @@ pub(super) async fn run(args: &CheckArgs, session: &Session<'_>, output: &Output
 
 /// A valid policy.
 pub(super) struct Reviewed {
+    /// What the file says that it has seen.
+    pub(super) base: Option<Base>,
+    /// The text to store.
     pub(super) document: String,
+    /// See [`PolicyText::aligned`].
+    pub(super) aligned: String,
+    pub(super) policy: Policy,
+    /// The coordinator's check, if a coordinator has responded.
+    pub(super) check: Option<CheckPolicyResponse>,
     pub(super) warnings: Vec<String>,
 }
 
 /// Reads and checks a policy, and prints its warnings. A coordinator checks it if one responds.
 pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) -> Result<Reviewed, Failure> {
-    let (document, parsed) = read(path)?;
-    let (refusal, warnings) = match check_at_cluster(&document, session, output).await {
-        Some(checked) => (checked.refusal, checked.warnings),
+    let (PolicyText { base, document, aligned }, parsed) = read(path)?;
+    let mut check = check_at_cluster(&aligned, session, output).await;
+    // A coordinator never refuses an earlier version, but recognizes it only by its exact text.
+    if let Some(check) = &mut check
+        && !check.refusal.is_empty()
+        && base.is_some()
+        && check_at_cluster(&document, session, output).await.is_some_and(|exact| exact.refusal.is_empty())
+    {
+        check.refusal.clear();
+    }
+    let (refusal, warnings) = match &check {
+        Some(check) => (check.refusal.clone(), check.warnings.clone()),
         // Without a coordinator, the current policy is unknown. So every pair of workloads that share a Unix user counts as new,
         // and is refused.
         None => (parsed.new_shared_users(&Policy::default()).join("\n"), offline_warnings(&parsed)),
@@ -79,7 +100,7 @@ pub(super) async fn review(path: &Path, session: &Session<'_>, output: &Output) 
     for warning in &warnings {
         output.note(&format!("warning: {}: {warning}", path.display()));
     }
-    Ok(Reviewed { document, warnings })
+    Ok(Reviewed { base, document, aligned, policy: parsed.policy, check, warnings })
 }
 
 /// The warnings of `document` if no coordinator responds.
@@ -105,7 +126,7 @@ pub(super) async fn check_at_cluster(
 }
 
 /// Reads the policy at `path`, or from stdin for `-`, and checks it without a cluster.
-fn read(path: &Path) -> Result<(String, Document), Failure> {
+fn read(path: &Path) -> Result<(PolicyText, Document), Failure> {
     let invalid = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let source: Box<dyn io::Read> = if path == Path::new("-") {
         Box::new(io::stdin())
@@ -113,16 +134,20 @@ fn read(path: &Path) -> Result<(String, Document), Failure> {
         Box::new(File::open(path).map_err(|error| Failure::usage(invalid(&error)))?)
     };
     let mut bytes = Vec::new();
-    // One byte beyond the limit lets the check see that the document is too large.
-    let read = text::reader(source).take(MAX_POLICY_BYTES as u64 + 1).read_to_end(&mut bytes);
+    // One byte beyond the limit shows that the file is too large.
+    let read = text::reader(source).take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|error| Failure::usage(invalid(&error)))?;
-    let document = String::from_utf8_lossy(&bytes);
-    let parsed = policy::review(&document).map_err(|errors| {
+    if bytes.len() > MAX_FILE_BYTES {
+        let reason = format!("the policy is larger than {} KiB", MAX_POLICY_BYTES / 1024);
+        return Err(Failure::usage(invalid(&reason)));
+    }
+    // Line endings are normalized, so that a diff shows only what was edited.
+    let parts = PolicyText::new(&String::from_utf8_lossy(&bytes).replace("\r\n", "\n"));
+    let parsed = policy::review(&parts.aligned).map_err(|errors| {
         Failure::usage(errors.0.iter().map(|error| invalid(error)).collect::<Vec<_>>().join("\n"))
     })?;
     if let Err(error) = str::from_utf8(&bytes) {
         return Err(Failure::usage(invalid(&format!("byte {} is not UTF-8 text", error.valid_up_to() + 1))));
     }
-    // Line endings are normalized, so that a diff shows only what was edited.
-    Ok((document.replace("\r\n", "\n"), parsed))
+    Ok((parts, parsed))
 }

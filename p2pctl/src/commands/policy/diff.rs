@@ -1,6 +1,7 @@
 //! `p2pctl policy diff`
 
 use super::{
+    base::without_base,
     check::{Reviewed, review},
     lockouts,
 };
@@ -21,10 +22,11 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shows what applying a policy file would change
 ///
 /// Use it to review a change before you apply it. The command also validates the file, like `policy check`.
-/// It warns about the clients that have called within the last minute and would lose their access.
+/// It warns about the clients that have called within the last minute and would lose their access, and about
+/// the providers that would lose their open connections and streams.
 ///
-/// The output includes the current version of the policy. Pass that version to `policy apply --base-version`,
-/// so that you do not overwrite a change that another person makes in the meantime.
+/// The output includes the current version of the policy. Pass that version to `policy apply --base-version`
+/// to apply exactly the diff that you have reviewed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -33,6 +35,9 @@ Examples:
 pub(crate) struct DiffArgs {
     /// Policy file in YAML, or - for stdin
     file: PathBuf,
+    /// Exit with 6 if the file differs from the cluster's policy
+    #[arg(long)]
+    exit_code: bool,
 }
 
 /// The structured output.
@@ -45,7 +50,7 @@ struct Compared<'a> {
 
 /// Runs the verb.
 pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let Reviewed { document, mut warnings } = review(&args.file, session, output).await?;
+    let Reviewed { document, mut warnings, .. } = review(&args.file, session, output).await?;
     let connection = session.connect().await?;
     let base = session.response(connection.policy(GetPolicyRequest::default())).await?;
     let stats = lockouts::statistics(session).await;
@@ -60,7 +65,7 @@ pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output)
         &Compared { base_version: base.version, diff: &diff, warnings: &warnings },
         |_| printable(&diff),
     )?;
-    Ok(Exit::Success)
+    Ok(if args.exit_code && !diff.is_empty() { Exit::Degraded } else { Exit::Success })
 }
 
 /// Prints and returns a warning for each client in `stats` that loses access when `document` replaces `base`.
@@ -93,7 +98,12 @@ pub(super) fn warn_of_closed_listeners(base: &PolicyInfo, document: &str, output
 
 /// The unified diff from `base` to `document`; empty if they are the same.
 pub(super) fn unified(base: &PolicyInfo, document: &str, name: &str) -> String {
-    between(&format!("version {}", base.version), &base.document, name, document)
+    between(
+        &format!("version {}", base.version),
+        &without_base(&base.document),
+        name,
+        &without_base(document),
+    )
 }
 
 /// The unified diff between two texts.

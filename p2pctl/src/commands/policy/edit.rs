@@ -144,7 +144,9 @@ impl EditOptions {
                 let diff = between("policy", &before.document, "policy", &document);
                 return propose(draft, &document, &diff, session, output).await;
             }
-            let request = ApplyPolicyRequest { base_version: before.version, document, rollback: false };
+            let origin = Some(super::apply::DIRECT_EDIT);
+            let request =
+                ApplyPolicyRequest { base_version: before.version, document, rollback: false, origin };
             let after = match with_progress(WAITING, coordinator.apply_policy(request)).await {
                 Ok(after) => after,
                 // An error that is not marked as a conflict counts as one, too, if the policy has another version by now.

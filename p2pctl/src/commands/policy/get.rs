@@ -1,5 +1,6 @@
 //! `p2pctl policy get`
 
+use super::base::{Base, without_base};
 use crate::{
     error::{Exit, Failure, Outcome},
     output::{Output, printable},
@@ -11,8 +12,9 @@ use p2p_types::unix::{relative, unix_now};
 
 /// Prints the policy that the connected node has
 ///
-/// Use it to get the current policy for editing. p2pctl prints the policy to stdout exactly as it was
-/// applied. The version, and the number of nodes that enforce that version, go to stderr.
+/// Use it to get the current policy for editing. p2pctl prints the policy to stdout as it was applied,
+/// after a comment that names the version. Keep that line in your file: with it, `policy apply` notices
+/// changes that were made in the meantime. The number of nodes that enforce the version goes to stderr.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,7 +33,7 @@ pub(crate) struct GetArgs {
 /// Runs the verb.
 pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) -> Outcome {
     if let Some(version) = args.at {
-        return print(&super::history::version(version, session, output).await?, output);
+        return print(&super::history::version(version, session, output).await?, version, output);
     }
     let connection = session.connect().await?;
     let info = session.response(connection.policy(GetPolicyRequest { discarded: args.discarded })).await?;
@@ -58,13 +60,16 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
         "Version {version}, applied by {applied_by} {when}; enforced on {} of {} nodes.",
         info.enforced, info.nodes
     ));
-    print(&info, output)
+    // A discarded version may have the number of the current version, which it has never seen.
+    print(&info, if args.discarded { 0 } else { version }, output)
 }
 
-/// Prints the document. Tabs stay, although `printable` would replace them like other control characters.
-fn print(info: &PolicyInfo, output: &Output) -> Outcome {
+/// Prints the document as a file that is based on `base_version`. Tabs stay, although `printable` would replace them like other
+/// control characters.
+fn print(info: &PolicyInfo, base_version: u64, output: &Output) -> Outcome {
     output.object("Policy", info, |_| {
-        info.document.split('\t').map(printable).collect::<Vec<_>>().join("\t")
+        let text = format!("{}\n{}", Base::new(base_version), without_base(&info.document));
+        text.split('\t').map(printable).collect::<Vec<_>>().join("\t")
     })?;
     Ok(Exit::Success)
 }

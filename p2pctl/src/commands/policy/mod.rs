@@ -2,6 +2,7 @@
 
 mod allow;
 mod apply;
+mod base;
 mod check;
 mod connect;
 mod default;
@@ -14,6 +15,7 @@ mod listen;
 mod lockouts;
 pub(super) mod methods;
 mod providers;
+mod side_effects;
 mod typos;
 pub(super) mod unlisten;
 mod unopened;

@@ -22,6 +22,8 @@ p2p_node_services: []
 p2p_node_listeners: []
 # The cluster's policy, on the control machine. Leave it empty to manage the policy with p2pctl.
 p2p_node_policy_file: ""
+# Passes --yes to `p2pctl policy apply`, so that the file also undoes changes that it has not seen. Pass it for one run.
+p2p_node_policy_yes: false
 # Lets a reinstalled host take its name again. Pass it for one run, with --limit.
 p2p_node_replace: false
 # Leaves the policy, and services that are no longer listed, to `tasks_from: finish` in a later play. site.yml sets it.

@@ -2,7 +2,7 @@
 # Delegated, so that no --limit skips it.
 - name: Apply the policy at the first coordinator
   ansible.builtin.command:
-    cmd: "{{ p2p_node_ctl }} policy apply -"
+    cmd: "{{ p2p_node_ctl }} policy apply - {{ '--yes' if p2p_node_policy_yes | bool else '' }}"
     stdin: "{{ lookup('ansible.builtin.file', p2p_node_policy_file, rstrip=false) }}"
     stdin_add_newline: false
   delegate_to: "{{ p2p_node_first }}"
