@@ -7,6 +7,7 @@
 //! | [`session`] | connects as the global flags say, and turns connection errors into advice |
 //! | [`output`] | everything that is printed: tables, JSON, YAML, errors |
 //! | [`consent`] | stops a command that would do more than its arguments name |
+//! | [`command_line`] | the command as typed, for the commands that a stop offers |
 //! | [`context`] | named connection settings, and the defaults without any |
 //! | [`error`] | failures and the exit codes that scripts rely on |
 //! | [`files`] | atomic file writes |
@@ -16,6 +17,7 @@
 //! else to stderr.
 
 mod cli;
+mod command_line;
 mod commands;
 mod consent;
 mod context;

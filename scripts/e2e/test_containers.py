@@ -288,8 +288,9 @@ def test_a_node_does_not_dial_its_wildcard_listener_at_any_address(site):
 
 @pytest.mark.namespaces
 def test_a_listener_with_a_workload_is_reported_where_its_address_misleads(site):
-    def add(address):
-        return site.at_web(f"listeners add db --listen {address}:{TCP} --workload shop --file web.yaml").stderr
+    def add(address, *flags):
+        line = f"listeners add db --listen {address}:{TCP} --workload shop --file web.yaml"
+        return site.at_web(" ".join([line, *flags])).stderr
 
     def is_reported():
         reported = ["172.18.0.1" in site.at_web("doctor").stdout, "no address" in site.at_web("listeners list").stdout]
@@ -301,7 +302,9 @@ def test_a_listener_with_a_workload_is_reported_where_its_address_misleads(site)
     network("eth1", 19, kind="veth")
     run("ip", "route", "add", "default", "via", "172.19.0.2")
     output = add("172.18.0.1")
-    assert "follow the address" in output and "default route" not in output and "default route" in add("172.19.0.1")
+    assert "follow the address" in output and "default route" not in output
+    assert "would also:\n  - give other machines the rights of shop" in add("172.19.0.1")
+    assert "default route" in add("172.19.0.1", "--yes") and "would also" not in add("172.19.0.1")
     assert "never a wildcard" in add("0.0.0.0")
     assert not is_reported()
     remove_network("br-shop", 18)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -44,3 +45,27 @@ def test_a_file_of_contexts_is_never_read_in_part(new_cluster):
     assert "did you mean endpoint?" in subprocess.getoutput("p2pctl context list")
     Path("p2pctl/config.yaml").write_text("# a comment\n" * 100_000 + "contexts: [{name: a}]\n")
     assert "larger than 1 MiB" in subprocess.getoutput("p2pctl context list")
+
+
+@pytest.mark.namespaces
+def test_a_saved_context_does_not_redirect_a_command_about_this_host(hosts):
+    coordinator, worker = hosts("c-1", "w-1")
+    for name in "ca_cert.pem", "admin_cert.pem", "admin_key.pem":
+        (worker.folder / name).write_text(coordinator.run(f"cat /etc/p2p/certs/{name}") + "\n")
+    files = "--ca ca_cert.pem --cert admin_cert.pem --key admin_key.pem"
+    worker.run(f"p2pctl context add office --endpoint {coordinator.address}:8001 {files}")
+    worker.run("p2pctl context use office")
+
+    register = "services register db --upstream tcp://127.0.0.1:1 --health none"
+    lines = ["services deregister db --yes", "services drain db", "services deploy db -- true", "config reload"]
+    lines += ["listeners add db --protocol tcp --listen 15432", "config set log_level debug --reload", register]
+    for line in lines:
+        stopped = worker.attempt(f"p2pctl {line}")
+        assert stopped.returncode == 2 and "act on c-1 instead of this host's node" in stopped.stderr, line
+
+    on_this_host, on_coordinator = re.findall("^  (p2pctl .*)", stopped.stderr, re.MULTILINE)
+    worker.run(on_this_host)
+    worker.run("p2pctl services drain db --node w-1 --wait 0")
+    worker.run(on_coordinator)
+    # The context that `init` has saved leads to the coordinator's own node.
+    coordinator.run("p2pctl services deregister db --yes")

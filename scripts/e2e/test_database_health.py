@@ -118,7 +118,7 @@ def test_a_frozen_server_is_a_finding_until_it_thaws_and_passes_for_no_other(pai
     for other in STARTS.keys() - {scheme}:
         output = register(pair, other, port, "--health-timeout=500ms")
         assert "not serving" in output and "if this is no " in output, other
-    register(pair, scheme, port, OFTEN)
+    register(pair, scheme, port, OFTEN, "--health-timeout=2s")
     listener = open_to_clients(pair)
     assert upstream(pair)["url"] == f"tcp://127.0.0.1:{port}" and upstream(pair)["database"] == scheme
 

@@ -156,7 +156,7 @@ def test_a_stock_server_works_with_and_without_reflection_and_gzip(pair, name, m
         port = free_ports(1)[0]
         server = pair.cluster.run(f"{name}-{port}", [*command, str(port), *features]).await_output("ready")
         upstream = [f"--upstream=http://127.0.0.1:{port}", "--health-interval=200ms"]
-        pair.services("register", *([] if "reflection" in features else ["shop.Stock"]), *upstream)
+        pair.services("register", *([] if "reflection" in features else ["shop.Stock"]), *upstream, "--yes")
         pair.awaits("shop.Stock", "serving")
         call_with_stubs(pair)
         if "reflection" not in features:

@@ -33,7 +33,7 @@ def test_registering_again_names_the_flags_that_restore_dropped_settings(registe
     assert "sees all clients as 127.0.0.6" in register(*flags)
     stored = Path("provider/service_state.json").read_text()
     advice = re.findall("register again and add (.*)", register("--yes"))
-    assert "drops" not in register(*shlex.split(" ".join(advice)))
+    assert "Dropped" not in register(*shlex.split(" ".join(advice)))
     assert Path("provider/service_state.json").read_text() == stored
     register("--health-url=http://127.0.0.1:9/primary?key=Secret")
     assert "Secret" not in register() + register("--yes")
@@ -52,12 +52,26 @@ def test_dropping_a_health_url_prompts_at_a_terminal(register, stack):
     assert not has_url_after(b"y\n") and not has_url_after(b"", "--yes")
 
 
-def test_a_script_drops_a_health_url_only_with_yes(register):
-    register("--health-url=http://127.0.0.1:9/primary")
-    assert "Pass --yes" in register()
-    assert "/primary" in Path("provider/service_state.json").read_text()
-    assert "drops the health URL" in register("--yes")
-    assert "/primary" not in Path("provider/service_state.json").read_text()
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_script_drops_a_setting_only_with_yes(pair, register, released_binaries, is_released):
+    if is_released:
+        pair.provider.stop()
+        pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
+    state = Path("provider/service_state.json")
+    for flag in "--health-url=http://127.0.0.1:9/primary", "--label=release=v 1", "--standby", "--max-concurrent=9":
+        assert "nothing was changed" not in register(flag) + register(flag)
+        stored = state.read_text()
+        stop = register()
+        assert "add --yes" in stop and state.read_text() == stored
+        (offered,) = re.findall("^  p2pctl (.*)", stop, re.MULTILINE)
+        subprocess.run([pair.cluster.as_admin()[0], *shlex.split(offered)], check=True, **PIPES)
+        assert state.read_text() == stored
+        assert "to restore it" in register("--yes") and state.read_text() != stored
+
+
+def test_a_new_value_needs_no_consent(register):
+    register("--label=release=v1", "--health=none", "--health-timeout=3s")
+    assert "Replaced db" in register("--label=release=v2", "--health=auto", "--health-timeout=2s")
 
 
 def test_a_source_address_outlasts_a_rollback(pair, register, released_binaries):
@@ -69,7 +83,7 @@ def test_a_source_address_outlasts_a_rollback(pair, register, released_binaries)
     assert pair.mesh.listed("provider", "db")["upstreams"][0]["source_address"] == "127.0.0.6"
     pair.services("drain", "db")
     pair.provider = pair.restart(pair.provider, signal.SIGTERM)
-    assert "add --source-address 127.0.0.6" in register()
+    assert "--source-address 127.0.0.6" in register()
 
 
 def test_the_log_names_who_has_changed_a_registration(pair, register):
@@ -91,11 +105,10 @@ def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair
     assert "check_bodies is for `protocol: http`" in register("--no-check-bodies")
     register("--standby")
     pair.provider = pair.restart(pair.provider, signal.SIGTERM)
-    assert "add --standby" in register()
-    register("--standby")
+    assert "drop the setting standby" in register()
     pair.provider.stop()
     pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
-    assert "add --standby" in register()
+    assert "drop the setting standby" in register()
 
 
 def test_a_disallow_that_removes_nothing_ends_with_a_suggestion(pair, register):

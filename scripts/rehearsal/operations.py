@@ -288,7 +288,7 @@ def restart_all_at_once(company: Company, _random: Random) -> None:
 def register_again(company: Company, random: Random) -> None:
     for service, hosts in company.providers.items():
         for host in hosts:
-            company.register(host, service, random.choice(["", f"--label build=b{random.randrange(1000)}"]))
+            company.register(host, service, random.choice(["--yes", f"--label build=b{random.randrange(1000)}"]))
 
 
 @operation

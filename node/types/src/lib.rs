@@ -63,6 +63,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const CLUSTER_ALPN: &[u8] = b"p2p-cluster";
 /// The key in an error's details that marks a conflicting change of the policy. Its value is the newer version.
 pub const POLICY_CONFLICT: &str = "newer_version";
+/// The key in an error's details that has the settings which a refused registration would drop, as a JSON object.
+pub const DROPPED_SETTINGS: &str = "dropped_settings";
 /// The maximum size of the policy's document, in bytes.
 pub const MAX_POLICY_BYTES: usize = 256 * 1024;
 

@@ -22,6 +22,7 @@ pub(crate) mod top;
 mod http;
 mod labels;
 mod members;
+mod this_host;
 mod watch;
 
 use crate::{
@@ -53,6 +54,12 @@ pub(crate) fn run(mut cli: Cli, output: &Output) -> ExitCode {
     // A node that has lost its revocations accepts no admin certificate, so root is then connected to the local socket instead.
     crate::context::use_socket_after_state_loss(&mut cli.global, output);
     let session = Session::new(&cli.global).warning_at(output);
+    if let Some(change) = this_host::change_of(&cli.command)
+        && let Err(failure) =
+            block_on(async { this_host::check(change, &session).await.map(|()| Exit::Success) })
+    {
+        return output.failure(&failure);
+    }
     let outcome = match cli.command {
         Command::Dev(args) => block_on(dev::run(&args, output)),
         Command::Init(args) => block_on(host::init::run(&args, output)),

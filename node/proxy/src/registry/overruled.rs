@@ -124,6 +124,13 @@ impl Registry {
         overruled.into_iter().collect()
     }
 
+    /// Whether the policy names the providers of `service`, and this node is among them.
+    pub(crate) fn is_listed_provider(&self, service: &str) -> bool {
+        let policy = self.policy.load();
+        let has_entry = policy.as_deref().is_some_and(|policy| policy.providers_of(service).is_some());
+        has_entry && self.policy_exclusion(service).is_none()
+    }
+
     /// Why the policy objects to this node as a provider of `service`, if it does.
     pub(crate) fn policy_exclusion(&self, service: &str) -> Option<OverruleCause> {
         OverruleCause::in_policy(self.policy.load().as_deref(), &self.node, service)

@@ -34,7 +34,10 @@ mod state;
 
 pub(crate) use call::{CallSlot, QueueTicket, TicketPriority, Upstream, hang_up};
 pub use call::{ConnectionGuard, StreamEnd, TcpInstance};
-pub use change::commands::{Registered, RegistrationTerms, Selector};
+pub use change::{
+    commands::{Registered, RegistrationTerms, Selector},
+    dropped::KeptSettings,
+};
 pub(crate) use connection::http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, KEEPS_CONNECTION};
 pub use connection::{client_certificate::read_client_certificate, source::NodeNetwork};
 pub(crate) use definition::UpstreamId;

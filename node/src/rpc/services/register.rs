@@ -7,10 +7,10 @@ use p2p_config::{
     service::{CertificatePaths, DecodedSettings, EncodedSettings, ServiceFiles},
 };
 use p2p_proto::v1::{RegisterServiceResponse, RegisterWithOptionsRequest, ServiceInfo, UpstreamInfo};
-use p2p_proxy::upstream::{Definition, RegistrationTerms, Settings, read_client_certificate};
+use p2p_proxy::upstream::{Definition, KeptSettings, RegistrationTerms, Settings, read_client_certificate};
 use p2p_transport::error::Fault;
 use p2p_types::ServiceName;
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// Maximum lease: a hundred years, beyond which clocks may overflow.
 const MAX_LEASE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -23,12 +23,13 @@ pub(in crate::rpc) struct Registration {
     descriptors: Bytes,
     ca_pem: Bytes,
     lease: Duration,
-    keeps_health_url: bool,
+    kept_settings: KeptSettings,
 }
 
 impl From<RegisterWithOptionsRequest> for Registration {
     /// Flattens the request. Each method wraps the request of the method before it.
     fn from(request: RegisterWithOptionsRequest) -> Self {
+        let kept_settings = kept_settings(&request);
         let with_settings = request.registration.unwrap_or_default();
         let upstream = with_settings.upstream.unwrap_or_default();
         let service = upstream.service.unwrap_or_default();
@@ -60,9 +61,25 @@ impl From<RegisterWithOptionsRequest> for Registration {
             descriptors: service.file_descriptor_set,
             ca_pem: service.ca_pem,
             lease: Duration::from_secs(service.lease_seconds),
-            keeps_health_url: request.keep_health_url,
+            kept_settings,
         }
     }
+}
+
+/// The settings of an earlier registration that `request` must not drop.
+fn kept_settings(request: &RegisterWithOptionsRequest) -> KeptSettings {
+    if request.keep_settings {
+        let mut may_drop: BTreeSet<String> = request.may_drop.iter().cloned().collect();
+        if request.keep_health_url {
+            may_drop.remove("health_url");
+        }
+        return KeptSettings::AllBut(may_drop);
+    }
+    let mut keys = BTreeSet::new();
+    if request.keep_health_url {
+        keys.insert("health_url".to_owned());
+    }
+    KeptSettings::Only(keys)
 }
 
 impl Registration {
@@ -100,7 +117,7 @@ pub(in crate::rpc) async fn register(
     check_is_not_this_node(running, &definition.settings)?;
 
     let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
-    let terms = RegistrationTerms { actor, lease, keeps_health_url: registration.keeps_health_url };
+    let terms = RegistrationTerms { actor, lease, kept_settings: registration.kept_settings };
     let registered = user_services.upstreams.add(definition, terms).await?;
     let services = served_by(user_services.list(), &registered.names);
     Ok(RegisterServiceResponse {

@@ -102,7 +102,7 @@ async fn tls_server_name_is_verified_and_outlasts_a_restart() {
                 ..Default::default()
             }),
             options: [("tls_server_name".to_owned(), name.to_owned())].into(),
-            keep_health_url: false,
+            ..Default::default()
         };
         RegistryServiceClient::new(client.channel.clone()).register_with_options(request).await
     };

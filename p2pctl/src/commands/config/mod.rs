@@ -34,6 +34,7 @@ pub(crate) use render::display;
 pub(crate) use set::update;
 
 use crate::{
+    commands::this_host::HostChange,
     error::{Failure, Outcome},
     output::Output,
     session::Session,
@@ -65,6 +66,16 @@ impl ConfigCommand {
             Self::Unset(args) => args.edit.reload,
             Self::Diff(args) => args.running,
             Self::Init(_) | Self::Get(_) | Self::Validate(_) | Self::ShowDefaults(_) => false,
+        }
+    }
+
+    /// What the verb changes, if it is about this host's running node.
+    pub(super) fn host_change(&self) -> Option<HostChange> {
+        match self {
+            Self::Reload(args) => (!args.dry_run).then_some(HostChange::Node),
+            Self::Set(args) => args.edit.reload.then_some(HostChange::FileAndNode),
+            Self::Unset(args) => args.edit.reload.then_some(HostChange::FileAndNode),
+            Self::Init(_) | Self::Get(_) | Self::Validate(_) | Self::Diff(_) | Self::ShowDefaults(_) => None,
         }
     }
 }

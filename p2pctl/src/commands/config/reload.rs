@@ -28,7 +28,7 @@ Examples:
 pub(crate) struct ReloadArgs {
     /// Only show what would change
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 /// The result of a reload.

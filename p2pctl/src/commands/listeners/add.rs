@@ -7,7 +7,9 @@
 
 use super::{KEY, address, await_protocol, origin, policy_listeners, report, target};
 use crate::{
+    command_line::CommandLine,
     commands::{config::list_edit::ListOptions, services},
+    consent::SideEffects,
     error::{Exit, Failure, Outcome},
     output::{Output, quoted},
     session::Session,
@@ -17,7 +19,7 @@ use p2p_config::{ListenAddress, Listener, origin::WebOrigin};
 use p2p_transport::interfaces::Interface;
 use p2p_types::{NodeId, Protocol, ServiceName, namespace::Namespace};
 use serde_yaml::{Mapping, Value};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Opens a port on this host that leads to a service
 ///
@@ -59,15 +61,19 @@ pub(crate) struct AddArgs {
     /// Treat every client of the listener as this workload, regardless of Unix user or bridge
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
-    /// Additional name to accept in the Host header; may be repeated. Replaces the listener's previous names
+    /// Additional name to accept in the Host header; may be repeated. Also repeat the listener's previous names,
+    /// or drop them with --yes
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
     /// Also allow web pages from this origin to call the HTTP service (CORS); may be repeated. For example,
     /// `https://app.example`, or '*' for all origins
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = origin)]
     origins: Vec<WebOrigin>,
+    /// Go ahead even if the listener loses names, or gives other machines the rights of its workload
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
-    edit: ListOptions,
+    pub(super) edit: ListOptions,
 }
 
 /// Runs the verb.
@@ -99,6 +105,10 @@ pub(super) async fn run(args: &AddArgs, session: &Session<'_>, output: &Output) 
     // The policy is checked only if the command opens an address that is not open yet.
     if existing.is_none_or(|listener| !listener.covers(args.listen.socket)) {
         check_policy(&desired, &args.edit, session).await?;
+    }
+
+    if !args.edit.dry_run {
+        side_effects(args, existing, &CommandLine::current()).require_consent(args.yes)?;
     }
 
     if existing.is_none() {
@@ -189,6 +199,58 @@ async fn check_policy(
     }
 }
 
+/// What the command would do besides what `args` name. `typed` is the command line that they come from.
+fn side_effects(args: &AddArgs, existing: Option<&Listener>, typed: &CommandLine) -> SideEffects {
+    let mut side_effects = SideEffects::default();
+    let listen = args.listen.socket;
+
+    let dropped = existing.map(|listener| dropped_hosts(args, listener)).unwrap_or_default();
+    if !dropped.is_empty() {
+        let mut keeping = typed.clone();
+        for host in dropped {
+            side_effects.add(format!("refuse requests for the name {host} at {listen}"));
+            keeping.add("--host", host);
+        }
+        side_effects.offer("keep the listener's names", keeping.to_string());
+    }
+
+    if let Some(workload) = &args.workload
+        && existing.is_none_or(|listener| listener.workload != args.workload)
+        && faces_other_machines(listen.ip())
+    {
+        side_effects.add(format!(
+            "give other machines the rights of {workload} without credentials, since the interface with {} has the default route",
+            listen.ip()
+        ));
+        // Another address would overlap an existing listener.
+        if existing.is_none() {
+            let mut on_loopback = typed.clone();
+            on_loopback.set("--listen", &listen.port().to_string());
+            side_effects.offer("admit only clients on this host", on_loopback.to_string());
+        }
+    }
+    side_effects
+}
+
+/// Whether the interface with `ip` has the default route.
+fn faces_other_machines(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    if ip.is_loopback() {
+        return false;
+    }
+    let Ok(Some(interface)) = Interface::with_address(ip) else { return false };
+    interface.has_default_route().unwrap_or(false)
+}
+
+/// The names of the `existing` listener that `--host` does not repeat.
+fn dropped_hosts<'a>(args: &AddArgs, existing: &'a Listener) -> Vec<&'a str> {
+    if args.hosts.is_empty() {
+        return Vec::new();
+    }
+    let is_repeated = |host: &str| args.hosts.iter().any(|given| given.eq_ignore_ascii_case(host));
+    existing.hosts.iter().map(String::as_str).filter(|host| !is_repeated(host)).collect()
+}
+
 /// Notes on the settings that the listener has lost, on the clients that it admits, and on what to do next.
 fn notes(
     args: &AddArgs,
@@ -243,11 +305,9 @@ fn exposure_notes(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> 
         "The rights of {workload} follow the address {ip}, which Docker may hand to the next project. A listener at 0.0.0.0 \
          without --workload knows containers by their bridge instead."
     )];
-    if let Ok(Some(interface)) = Interface::with_address(ip)
-        && interface.has_default_route().unwrap_or(false)
-    {
+    if faces_other_machines(ip) {
         notes.push(format!(
-            "warning: the interface with {ip} has the default route, so other machines get the rights of {workload} without credentials"
+            "The interface with {ip} has the default route, so other machines get the rights of {workload} without credentials."
         ));
     }
     notes
@@ -336,12 +396,8 @@ fn changed_fields(
 /// Describes the settings of the `existing` listener that this command replaces.
 fn replaced_settings(args: &AddArgs, protocol: Protocol, existing: &Listener) -> Vec<String> {
     let mut lost = Vec::new();
-    for host in &existing.hosts {
-        let is_retained =
-            args.hosts.is_empty() || args.hosts.iter().any(|given| given.eq_ignore_ascii_case(host));
-        if !is_retained {
-            lost.push(format!("the name {host}; to keep it, add --host {}", quoted(host)));
-        }
+    for host in dropped_hosts(args, existing) {
+        lost.push(format!("the name {host}; to keep it, add --host {}", quoted(host)));
     }
     if let Some(old) = &existing.workload
         && let Some(new) = &args.workload
@@ -427,6 +483,20 @@ mod tests {
             let fields = changed_fields(&args, args.name.as_ref(), protocol, existing);
             assert_eq!(fields.iter().map(|(name, _)| *name).collect::<Vec<_>>(), expected, "{flags}");
         }
+    }
+
+    #[test]
+    fn only_a_name_that_is_left_out_is_a_side_effect() {
+        let typed = CommandLine::new("listeners add api --host new.example".split(' ').map(str::to_owned));
+        let of = |flags: &str| side_effects(&args(flags), Some(&listener()), &typed);
+        for flags in ["", "--host OLD.example --host new.example", "--workload cron"] {
+            assert_eq!(of(flags), SideEffects::default(), "{flags}");
+        }
+        let message = of("--host new.example").stop().message;
+        assert!(
+            message.ends_with("p2pctl listeners add api --host new.example --host old.example"),
+            "{message}"
+        );
     }
 
     #[test]

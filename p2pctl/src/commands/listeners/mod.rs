@@ -10,7 +10,10 @@ pub(super) use protocol::await_protocol;
 pub(super) use selector::Selector;
 
 use crate::{
-    commands::config::list_edit::{ListChange, ListOptions},
+    commands::{
+        config::list_edit::{ListChange, ListOptions},
+        this_host::HostChange,
+    },
     error::{Failure, Outcome},
     output::Output,
     session::Session,
@@ -29,6 +32,18 @@ pub(crate) enum ListenersCommand {
     Add(add::AddArgs),
     List(list::ListArgs),
     Remove(remove::RemoveArgs),
+}
+
+impl ListenersCommand {
+    /// What the verb changes, if it is about this host's running node.
+    pub(super) fn host_change(&self) -> Option<HostChange> {
+        let reloads = match self {
+            Self::Add(args) => args.edit.reloads(),
+            Self::Remove(args) => args.edit.reloads() && !args.policy,
+            Self::List(_) => false,
+        };
+        reloads.then_some(HostChange::FileAndNode)
+    }
 }
 
 /// Runs the verb.

@@ -42,9 +42,9 @@ pub(crate) struct RemoveArgs {
     namespace: Option<Namespace>,
     /// Remove the listener from the cluster's policy, instead of the node's configuration file
     #[arg(long, conflicts_with = "no_reload")]
-    policy: bool,
+    pub(super) policy: bool,
     #[command(flatten)]
-    edit: ListOptions,
+    pub(super) edit: ListOptions,
 }
 
 impl RemoveArgs {

@@ -5,11 +5,12 @@ mod deploy;
 pub(crate) mod deregister;
 mod dropped;
 pub(crate) mod list;
+mod listed_settings;
 pub(crate) mod register;
 pub(crate) mod state;
 pub(crate) mod stats;
 
-use crate::{error::Outcome, output::Output, session::Session};
+use crate::{commands::this_host::HostChange, error::Outcome, output::Output, session::Session};
 use clap::{Args, Subcommand};
 use p2p_config::InstanceName;
 use p2p_proto::v1::{ServiceInfo, UpstreamInfo};
@@ -27,6 +28,21 @@ pub(crate) enum ServicesCommand {
     Disable(state::DisableArgs),
     Drain(state::DrainArgs),
     Connect(connect::ConnectArgs),
+}
+
+impl ServicesCommand {
+    /// What the verb changes, if it is about this host.
+    pub(super) fn host_change(&self) -> Option<HostChange> {
+        let changes_this_host = match self {
+            Self::Register(_) | Self::Deregister(_) => true,
+            Self::Deploy(args) => args.changes_this_host(),
+            Self::Enable(args) => args.node_args.is_this_host(),
+            Self::Disable(args) => args.node_args.is_this_host(),
+            Self::Drain(args) => args.node_args.is_this_host(),
+            Self::List(_) | Self::Stats(_) | Self::Connect(_) => false,
+        };
+        changes_this_host.then_some(HostChange::Node)
+    }
 }
 
 /// Runs the verb.

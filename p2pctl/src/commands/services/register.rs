@@ -1,11 +1,12 @@
 //! `p2pctl services register`
 
-use super::{dropped, list, with_instance};
+use super::{dropped, list, listed_settings, with_instance};
 use crate::{
+    command_line::CommandLine,
     commands::labels,
     error::{Exit, Failure, Outcome},
-    output::{Detail, Output, confirm, quoted},
-    session::Session,
+    output::{Detail, Output, progress::with_progress, quoted},
+    session::{Session, WAITING},
 };
 use anyhow::Context as _;
 use clap::Args;
@@ -57,8 +58,9 @@ const PG_HBA_ADVICE: &str = "The health check does not test pg_hba.conf. If that
 /// A gRPC service needs a schema only for JSON calls and reflection. If your server supports reflection, the
 /// node reads the schema automatically.
 ///
-/// Registering the same name and instance again replaces the earlier registration, so repeat every flag. A
-/// drained or disabled instance keeps that state until you run `services enable`.
+/// Registering the same name and instance again replaces the earlier registration, so repeat every flag. If you
+/// leave out a setting that affects calls or health checks, p2pctl stops, and prints the command that keeps it.
+/// A drained or disabled instance keeps that state until you run `services enable`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -176,24 +178,17 @@ pub(crate) struct RegisterArgs {
     /// The instance is a standby, which fails its health check on purpose while another instance is active
     #[arg(long)]
     standby: bool,
-    /// Drop the health URL of an earlier registration without asking. Required for that in a script
+    /// Drop the settings of an earlier registration that this command leaves out
     #[arg(long, short)]
     yes: bool,
 }
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let mut request = request(args)?;
+    let config = upstream_config(args)?;
+    let request = request(args, &config)?;
     let connection = session.connect().await?;
-    let mut may_drop_health_url = args.yes;
-    if args.health_url.is_none() && !args.yes {
-        may_drop_health_url = confirm_dropped_health_url(args, &connection, session).await?;
-    }
-    request.keep_health_url = !may_drop_health_url;
-    // The node checks the process before it responds.
-    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
-    let slow_connection = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
-    let response = session.response(slow_connection.register(request)).await?;
+    let response = register(args, &config, request, &connection, session).await?;
 
     let output = &output.changed(!response.unchanged);
     let service = response.service.clone().unwrap_or_default();
@@ -215,6 +210,65 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     Ok(Exit::Success)
 }
 
+/// Sends `request`, and stops before it drops a setting without the user's consent.
+async fn register(
+    args: &RegisterArgs,
+    config: &UpstreamConfig,
+    mut request: RegisterWithOptionsRequest,
+    connection: &Connection,
+    session: &Session<'_>,
+) -> Result<RegisterServiceResponse, Failure> {
+    let typed = CommandLine::current();
+    request.may_drop = overridden_settings(args, &typed);
+    if !args.yes {
+        let listed = listed_settings::dropped_by(config, connection, session).await;
+        consent_to_drop(listed, args, &typed, &mut request)?;
+    }
+
+    // The node checks the process before it responds.
+    let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
+    let connection = connection.with_timeout(session.global().timeout.saturating_add(longer_check));
+    let error = match with_progress(WAITING, connection.register(request.clone())).await {
+        Ok(response) => return Ok(response),
+        Err(error) => error,
+    };
+    let Some(refused) = dropped::in_refusal(&error) else { return Err(session.call_failure(&error)) };
+    consent_to_drop(refused, args, &typed, &mut request)?;
+    session.response(connection.register(request)).await
+}
+
+/// Lets `request` drop the `settings`, if the user consents.
+fn consent_to_drop(
+    mut settings: dropped::Settings,
+    args: &RegisterArgs,
+    typed: &CommandLine,
+    request: &mut RegisterWithOptionsRequest,
+) -> Result<(), Failure> {
+    settings.retain(|key, _| !request.may_drop.contains(key));
+    dropped::side_effects(&settings, &args.upstream, typed).require_consent(args.yes)?;
+    if settings.contains_key("health_url") {
+        request.keep_health_url = false;
+    }
+    request.may_drop.extend(settings.into_keys());
+    Ok(())
+}
+
+/// The keys of the settings that the arguments ask to lose: with a flag that has the default as its value, or with a flag that
+/// takes the setting's place. `--health` does not take the place of a health URL, which may be all that keeps clients off a standby.
+fn overridden_settings(args: &RegisterArgs, typed: &CommandLine) -> Vec<String> {
+    let settings = [
+        ("fence", args.standby),
+        ("health", typed.has("--health") || args.health_url.is_some()),
+        ("health_interval", typed.has("--health-interval")),
+        ("health_timeout", typed.has("--health-timeout")),
+        ("lease", typed.has("--lease")),
+        ("protocol", args.protocol.is_some() || args.upstream.tcp),
+        ("standby", args.no_fence),
+        ("upstream", !args.upstream.tcp),
+    ];
+    settings.into_iter().filter(|(_, is_overridden)| *is_overridden).map(|(key, _)| key.to_owned()).collect()
+}
+
 /// The lines that say what the registration has replaced, and its warnings and advice.
 fn notices(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<String> {
     let mut notices = Vec::new();
@@ -225,7 +279,7 @@ fn notices(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<Strin
         notices.push(format!("warning: {warning}"));
     }
     for (key, value) in &response.dropped_settings {
-        notices.push(dropped::warning(key, value));
+        notices.push(dropped::note(key, value));
     }
     if let Some(source) = source_address(args, response) {
         let trust = if source.is_loopback() { ", and may trust them as local" } else { "" };
@@ -265,45 +319,6 @@ fn source_address(args: &RegisterArgs, response: &RegisterServiceResponse) -> Op
     let upstreams = &response.service.as_ref()?.upstreams;
     let registered = upstreams.iter().find(|upstream| upstream.instance == args.instance.as_str())?;
     registered.source_address.parse().ok()
-}
-
-/// Asks the user before a registration loses its health URL. A warning would come too late: the URL may be all that keeps clients
-/// off a standby, and pools keep their connections. Returns whether the user has agreed. If this function cannot see the URL, it
-/// returns false, and the node then refuses a registration that would drop the URL.
-async fn confirm_dropped_health_url(
-    args: &RegisterArgs,
-    connection: &Connection,
-    session: &Session<'_>,
-) -> Result<bool, Failure> {
-    let prefix = args.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
-    let is_replaced = |earlier: &UpstreamInfo| match &args.name {
-        Some(name) => earlier.name == format!("{prefix}{name}"),
-        None => {
-            earlier.name.starts_with(&prefix)
-                && earlier.url == UpstreamTarget { database: None, ..args.upstream.clone() }.to_string()
-        }
-    };
-    // A deploy user may be allowed to register, but not to list.
-    let services = session.response(connection.list_services()).await.unwrap_or_default();
-    let mut registered = services
-        .iter()
-        .flat_map(|service| &service.upstreams)
-        .filter(|upstream| !upstream.configured && upstream.instance == args.instance.as_str());
-    // `health` is either the kind of a check or a URL.
-    let has_health_url = |upstream: &UpstreamInfo| upstream.health.parse::<HealthCheck>().is_err();
-    let Some(earlier) = registered.find(|upstream| is_replaced(upstream) && has_health_url(upstream)) else {
-        return Ok(false);
-    };
-    let name = with_instance(&earlier.name, &earlier.instance);
-    let url = &earlier.health;
-    let skips_prompt = false;
-    confirm(
-        &format!(
-            "{name} has the health URL {url}. Without --health-url, it gets calls even as a standby. Drop the URL?"
-        ),
-        skips_prompt,
-    )?;
-    Ok(true)
 }
 
 /// The command that lets clients reach the service, with placeholders for what is not known.
@@ -354,9 +369,8 @@ fn upstream_config(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
     })
 }
 
-/// The request for the flags, with the contents of the files that they name.
-fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
-    let config = upstream_config(args)?;
+/// The request for the flags and their `config`, with the contents of the files that they name.
+fn request(args: &RegisterArgs, config: &UpstreamConfig) -> Result<RegisterWithOptionsRequest, Failure> {
     config.validate(config.named_files()).map_err(invalid_flags)?;
     let descriptors = match &args.proto[..] {
         [] => args.descriptors.as_deref().map(read_file).transpose()?.unwrap_or_default(),
@@ -366,7 +380,7 @@ fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
     // A lease of 0 is permanent, so a fraction of a second is rounded up.
     let lease_seconds = if args.lease.is_zero() { 0 } else { args.lease.as_secs().max(1) };
 
-    let settings = EncodedSettings::of(&config);
+    let settings = EncodedSettings::of(config);
     let certificate = settings.client_certificate.unwrap_or_default();
     let service = RegisterServiceRequest {
         name: with_instance(args.name.as_ref().map_or("", ServiceName::as_str), args.instance.as_str()),
@@ -395,7 +409,9 @@ fn request(args: &RegisterArgs) -> Result<RegisterWithOptionsRequest, Failure> {
             switches: settings.switches,
         }),
         options: settings.options,
-        keep_health_url: true,
+        keep_health_url: !args.yes,
+        keep_settings: !args.yes,
+        may_drop: Vec::new(),
     })
 }
 

@@ -1,7 +1,10 @@
 //! Commands of admins: register, deregister, set the state. Each is written to disk before it takes effect, and completes even if
 //! its caller disconnects, so that disk and memory agree.
 
-use super::{dropped::ChangedSettings, new_provider};
+use super::{
+    dropped::{ChangedSettings, KeptSettings},
+    new_provider,
+};
 use crate::{
     registry::OverruleCause,
     upstream::{
@@ -62,8 +65,8 @@ pub struct RegistrationTerms {
     pub actor: String,
     /// How long the registration outlasts the last response of the process; `None` for no limit.
     pub lease: Option<Duration>,
-    /// Whether the registration is refused if it would drop the health URL of the registration that it replaces.
-    pub keeps_health_url: bool,
+    /// The registration is refused if it would drop any of these.
+    pub kept_settings: KeptSettings,
 }
 
 /// The result of a registration.
@@ -87,10 +90,19 @@ impl Registered {
         if differs(before, settings, lease) {
             self.changed = true;
         }
-        let previous = ChangedSettings::of(&before.upstream.settings, before.lease());
-        self.dropped_settings.extend(previous.dropped_by(&ChangedSettings::of(settings, lease)));
+        self.dropped_settings.extend(dropped_settings(before, settings, lease));
         self.replaced.push(before.info());
     }
+}
+
+/// The settings of the registration `before` that a registration with `settings` and `lease` lacks.
+fn dropped_settings(
+    before: &Hosted,
+    settings: &Settings,
+    lease: Option<Duration>,
+) -> BTreeMap<String, String> {
+    let previous = ChangedSettings::of(&before.upstream.settings, before.lease());
+    previous.dropped_by(&ChangedSettings::of(settings, lease))
 }
 
 /// Whether a registration with `settings` and `lease` differs from the registration `before`.
@@ -183,15 +195,15 @@ impl AdminCommands {
     /// Writes `registration` to disk, and then hosts its upstreams.
     async fn commit_registration(self, registration: Registration) -> Result<Registered, Fault> {
         let Registration { candidates, settings, terms, warnings } = registration;
-        let RegistrationTerms { actor, lease, keeps_health_url } = terms;
+        let RegistrationTerms { actor, lease, kept_settings } = terms;
         let _change = self.hosting.store.lock().await;
 
         // Checked again, since others may have registered in the meantime.
         let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
         for id in &ids {
             self.may_register(id, &settings)?;
-            if keeps_health_url && settings.health_url.is_none() {
-                self.check_has_no_health_url(id)?;
+            if let Some(before) = self.hosting.services().get(id) {
+                kept_settings.check(id, &dropped_settings(before, &settings, lease))?;
             }
         }
         self.check_capacity(&ids)?;
@@ -228,19 +240,6 @@ impl AdminCommands {
             registered.record_replaced(&before, &settings, lease);
         }
         Ok(registered)
-    }
-
-    /// Fails if `id` has a health URL, which may be all that keeps clients off a standby.
-    fn check_has_no_health_url(&self, id: &UpstreamId) -> Result<(), Fault> {
-        let services = self.hosting.services();
-        let Some(hosted) = services.get(id) else { return Ok(()) };
-        let Some(url) = &hosted.upstream.settings.health_url else { return Ok(()) };
-        let message = format!(
-            "{id} has the health URL {}, without which it gets calls even as a standby; repeat it, or confirm that it is to be \
-             dropped",
-            url.redacted()
-        );
-        Err(Fault::new(Reason::Precondition, message))
     }
 
     /// Checks that no name of the `candidates` clashes with a namespace, and that their offers fit beside this node's other
@@ -300,8 +299,12 @@ impl AdminCommands {
         Ok(ids)
     }
 
-    /// A warning if other nodes provide one of the names already: they may run another deployment of the same software.
+    /// A warning if other nodes provide one of the names already: they may run another deployment of the same software. A repeated
+    /// registration gets no warning, since it shares no more calls than before.
     fn shared_name_warning(&self, candidates: &[Candidate]) -> Option<String> {
+        if candidates.iter().all(|candidate| self.hosting.services().contains_key(&candidate.id)) {
+            return None;
+        }
         let described = candidates
             .iter()
             .flat_map(|candidate| candidate.learned.services.iter().map(|service| &service.name));
@@ -617,27 +620,32 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_health_url_is_kept_unless_the_caller_may_drop_it() {
+    async fn a_registration_that_drops_a_kept_setting_is_refused() {
         let home = tempfile::tempdir().unwrap();
         let commands = AdminCommands::new(upstreams(home.path()));
-        let register = async |health_url: Option<&str>, keeps_health_url| {
+        let keys = |keys: &[&str]| keys.iter().map(|key| (*key).to_owned()).collect::<BTreeSet<_>>();
+        let register = async |max_concurrent: u32, lease: Option<Duration>, kept_settings: KeptSettings| {
             let mut settings = stock();
             settings.protocol = p2p_types::Protocol::Tcp;
-            settings.health_url = health_url.map(|url| url.parse().unwrap());
+            settings.max_concurrent = std::num::NonZeroU32::new(max_concurrent);
             let definition =
                 Definition { name: "db".parse().ok(), instance: InstanceName::default(), settings };
             commands
-                .add(
-                    definition,
-                    RegistrationTerms { actor: "admin".to_owned(), lease: None, keeps_health_url },
-                )
+                .add(definition, RegistrationTerms { actor: "admin".to_owned(), lease, kept_settings })
                 .await
         };
-        register(Some("http://127.0.0.1:9/primary"), true).await.unwrap();
-        let refusal = register(None, true).await.unwrap_err();
-        assert!(refusal.message.contains("has the health URL"), "{refusal}");
-        assert!(register(None, false).await.unwrap().changed);
-        assert!(!register(None, true).await.unwrap().changed);
+        let all = || KeptSettings::AllBut(keys(&[]));
+        register(3, Some(Duration::from_hours(1)), all()).await.unwrap();
+
+        let refusal = register(0, None, all()).await.unwrap_err();
+        assert!(refusal.message.contains("db would lose max_concurrent;"), "{refusal}");
+        assert_eq!(refusal.metadata.unwrap().1, r#"{"lease":"1h","max_concurrent":"3"}"#);
+        register(0, None, KeptSettings::Only(keys(&["max_concurrent"]))).await.unwrap_err();
+
+        // Neither a new value nor the loss of a harmless setting is refused.
+        assert!(register(4, None, all()).await.unwrap().changed);
+        assert!(!register(4, None, all()).await.unwrap().changed);
+        assert!(register(0, None, KeptSettings::AllBut(keys(&["max_concurrent"]))).await.unwrap().changed);
     }
 
     #[tokio::test]

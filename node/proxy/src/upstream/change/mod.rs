@@ -9,6 +9,6 @@
 
 pub(super) mod commands;
 pub(super) mod configured;
-mod dropped;
+pub(super) mod dropped;
 mod listing;
 pub(super) mod new_provider;

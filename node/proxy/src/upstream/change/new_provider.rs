@@ -11,7 +11,11 @@ use std::collections::BTreeSet;
 const NAMED_MAX: usize = 5;
 
 /// A warning that names the other nodes which provide `name` already: they may run another deployment of the same software.
+/// If the policy lists this node as a provider, an admin has already decided that it shares the calls.
 pub(super) fn other_providers_warning(registry: &Registry, name: &ServiceName) -> Option<String> {
+    if registry.is_listed_provider(name.as_str()) {
+        return None;
+    }
     let view = registry.cluster();
     let others = view.members.iter().filter(|(node, member)| {
         *node != registry.node() && !member.evicted && member.records.services.contains_key(name)

@@ -113,6 +113,13 @@ pub(crate) struct DeployArgs {
     command: Vec<String>,
 }
 
+impl DeployArgs {
+    /// Whether the deploy is no dry run, and names no other node.
+    pub(super) fn changes_this_host(&self) -> bool {
+        self.node.is_none() && !self.all && !self.dry_run
+    }
+}
+
 fn parse_wait(text: &str) -> Result<Duration, String> {
     let duration = parse_duration(text).map_err(|reason| reason.to_string())?;
     if duration.is_zero() {

@@ -32,7 +32,7 @@ const DRAIN_PROGRESS: &str = "waiting for calls in flight";
 
 /// The node whose service is changed.
 #[derive(Debug, Args)]
-struct NodeArgs {
+pub(super) struct NodeArgs {
     /// Act on this node instead of the connected node, for example on a node behind NAT. The request goes
     /// through the first coordinator
     #[arg(long, value_name = "NODE")]
@@ -40,6 +40,11 @@ struct NodeArgs {
 }
 
 impl NodeArgs {
+    /// Whether the arguments name no other node.
+    pub(super) fn is_this_host(&self) -> bool {
+        self.node.is_none()
+    }
+
     fn name(&self) -> &str {
         self.node.as_ref().map_or("this node", NodeId::as_str)
     }
@@ -64,7 +69,7 @@ pub(crate) struct EnableArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    node_args: NodeArgs,
+    pub(super) node_args: NodeArgs,
     /// Fail if the instance is not ready within this time. Use 0 to return immediately. By default, p2pctl
     /// waits 30s and then only prints a warning
     #[arg(long, value_name = "TIME", value_parser = p2p_config::parse_duration)]
@@ -86,7 +91,7 @@ pub(crate) struct DisableArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    node_args: NodeArgs,
+    pub(super) node_args: NodeArgs,
     /// Skip the confirmation prompt; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -111,7 +116,7 @@ pub(crate) struct DrainArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    node_args: NodeArgs,
+    pub(super) node_args: NodeArgs,
     /// How long to wait for calls in flight. Use 0 to return immediately
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = p2p_config::parse_duration)]
     wait: Duration,
