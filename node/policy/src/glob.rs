@@ -51,7 +51,7 @@ impl NameGlob {
     }
 
     /// Whether some name matches both globs. If both have a star, only their ends can conflict.
-    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+    pub fn overlaps(&self, other: &Self) -> bool {
         let (Some((head, tail)), Some((other_head, other_tail))) = (self.ends(), other.ends()) else {
             return self.covers(other) || other.covers(self);
         };

@@ -4,7 +4,7 @@
 //! the listener gets a host name below `p2p.internal`. Each name has a loopback address of its own, so that all can share one
 //! port. The name's virtual IP is derived from that address.
 
-use super::{Mention, Reader, Text, line_of, not_missing};
+use super::{Mention, NodeIndex, Reader, Text, line_of, not_missing};
 use crate::{
     ListenAddress, Listener,
     listener::{self, MAX_LISTENERS},
@@ -14,7 +14,7 @@ use p2p_policy::PolicyListener;
 use p2p_types::{Protocol, host_name, host_name::HostName};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
-use std::{collections::BTreeSet, fmt::Display, net::SocketAddr, str::FromStr};
+use std::{collections::BTreeMap, fmt::Display, net::SocketAddr, str::FromStr};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -119,23 +119,42 @@ impl Reader {
         if let Some(reason) = Listener::of_policy(&listener).validation_error() {
             return self.add_error(line, reason.to_owned());
         }
-        if let Some(reason) = conflict_error(&listener, &self.document.policy.listeners) {
+        if let Some(reason) = self.conflict_error(&listener) {
             return self.add_error(line, reason);
         }
         self.document.mentions.push((line, Mention::Port(listen.port())));
         if listener.service.is_some() {
             self.document.mentions.push((line, Mention::Target(listener.target(), protocol)));
         }
+        let index = self.document.policy.listeners.len();
+        self.nodes_by_address.entry(listen).or_default().insert(&listener.nodes, &index);
         self.document.policy.listeners.push(listener);
+    }
+
+    /// Why `listener` cannot exist beside the earlier entries: its name or its address clashes with one of them.
+    fn conflict_error(&self, listener: &PolicyListener) -> Option<String> {
+        let earlier = &self.document.policy.listeners;
+        if let Some(reason) = earlier.iter().find_map(|other| name_clash_error(listener, other)) {
+            return Some(reason);
+        }
+        let index = self.nodes_by_address.get(&listener.listen)?.find(&listener.nodes, |_, _, _| true)?;
+        let other = &earlier[*index];
+        Some(format!("the entry in line {} also opens {} on some of these nodes", other.line, other.label()))
     }
 
     /// Refuses too many listeners for any of the document's own patterns of nodes.
     pub(super) fn check_listener_count(&mut self) {
         let entries = &self.document.policy.listeners;
-        let patterns: BTreeSet<String> =
-            entries.iter().flat_map(|entry| &entry.nodes).map(ToString::to_string).collect();
+        let mut index = NodeIndex::default();
+        let mut patterns = BTreeMap::new();
+        for entry in entries {
+            index.insert(&entry.nodes, &());
+            patterns.extend(entry.nodes.iter().map(|glob| (glob.to_string(), glob)));
+        }
+        // The exact count reads all entries, so it is made only for the patterns that may exceed the limit.
+        patterns.retain(|_, glob| index.count_covering(glob) > MAX_LISTENERS);
         if let Some((line, reason)) =
-            patterns.iter().find_map(|pattern| listener_limit_error(entries, pattern))
+            patterns.keys().find_map(|pattern| listener_limit_error(entries, pattern))
         {
             self.add_error(line, reason);
         }
@@ -185,16 +204,6 @@ fn listen_address(listen: Option<&str>, name: Option<&HostName>) -> Result<Liste
             Err(format!("with by_name, listen is a port, or IP:PORT with an IP in {}", host_name::RANGE))
         }
     }
-}
-
-/// Why `listener` cannot exist beside the `earlier` entries: its name or its address clashes with one of them.
-fn conflict_error(listener: &PolicyListener, earlier: &[PolicyListener]) -> Option<String> {
-    if let Some(reason) = earlier.iter().find_map(|other| name_clash_error(listener, other)) {
-        return Some(reason);
-    }
-    let listen = listener.listen;
-    let other = earlier.iter().find(|other| other.listen == listen && other.opens_on_any(&listener.nodes))?;
-    Some(format!("the entry in line {} also opens {} on some of these nodes", other.line, other.label()))
 }
 
 /// Why the name of `listener` cannot exist beside the name of `other`. A name means the same on all hosts, so

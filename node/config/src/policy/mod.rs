@@ -5,13 +5,16 @@
 //! compare it with what the cluster has.
 
 mod listeners;
+mod node_index;
 pub mod providers;
 mod shared_users;
 mod warnings;
+mod workload_name;
 
 pub use listeners::{listener_limit_error, parse_host};
-pub use warnings::{Inventory, ProvidedService};
+pub use warnings::{Inventory, ProvidedService, is_about_absence};
 pub(crate) use warnings::{subject_warning, undeclared_workload_error};
+pub use workload_name::unused_workload_name;
 
 use super::{
     error::one_line,
@@ -20,6 +23,7 @@ use super::{
     sources::{message_of, no_break_space},
 };
 use listeners::ListenerEntry;
+use node_index::NodeIndex;
 use p2p_policy::{
     Allow, DefaultAccess, InterfaceGlob, Labels, NameGlob, Policy, Providers, Route, Rule, Rules, Subset,
     Workload, as_caller,
@@ -27,8 +31,13 @@ use p2p_policy::{
 use p2p_types::{MAX_POLICY_BYTES, MethodPath, NodeId, Scope, ServiceName, method::is_reserved};
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{MergeKeyPolicy, Options, Spanned, TagPolicy};
-use shared_users::SharedUser;
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::SocketAddr,
+    str::FromStr,
+    time::Duration,
+};
 use warnings::Mention;
 
 /// The document that decides as a cluster without a policy does.
@@ -197,10 +206,14 @@ pub struct Document {
     shadowed: Vec<LineMessage>,
     /// The names that may deserve a warning, each with its line.
     mentions: Vec<(u64, Mention)>,
-    /// The pairs of workloads that have the same user, and whose patterns can match the same node.
-    shared_users: Vec<SharedUser>,
+    /// The nodes of the workloads, by their user.
+    nodes_by_user: BTreeMap<String, NodeIndex<NodeId>>,
+    /// The line of each workload's user.
+    user_lines: BTreeMap<NodeId, u64>,
     /// The methods of each route.
     routed: Vec<Scope>,
+    /// The indices of the routes that list each glob.
+    routes_by_glob: BTreeMap<String, BTreeSet<usize>>,
 }
 
 /// Reads a document, and returns its tests without running them.
@@ -299,6 +312,10 @@ struct TestDecision {
 struct Reader {
     document: Document,
     errors: Vec<LineMessage>,
+    /// The nodes of the workloads, by the head of their interface.
+    nodes_by_interface: BTreeMap<Vec<u8>, NodeIndex<NodeId>>,
+    /// The nodes of the listeners, by their address. The owner is the index of the listener.
+    nodes_by_address: BTreeMap<SocketAddr, NodeIndex<usize>>,
 }
 
 /// The values that several kinds of entries have. Each function records an error if its value is invalid.
@@ -391,6 +408,11 @@ impl Reader {
         }
         let caller_entry: Allow = self.parsed(text)?;
         if let Some(name) = caller_entry.workload() {
+            // The search for a similar name reads all workloads, so it is made only for the first errors.
+            if self.errors.len() >= MAX_ERRORS && !self.document.policy.workloads.contains_key(name) {
+                self.refuse(text, "no such workload");
+                return None;
+            }
             if let Some(reason) = undeclared_workload_error(name, &self.document.policy) {
                 self.refuse(text, reason);
                 return None;
@@ -427,7 +449,7 @@ impl Reader {
         if let Some(text) = &entry.interface {
             self.check_interface(name, &workload, line_of(text));
         }
-        self.document.record_shared_user(&workload, line);
+        self.document.record_user(&workload, line);
         self.document.policy.workloads.insert(name.into(), workload);
     }
 
@@ -440,13 +462,11 @@ impl Reader {
             let reason = format!("workload {name:?} needs the name or id of a Unix user, or no `user`");
             self.add_error(line, reason);
         }
-        for (other_name, other) in &self.document.policy.workloads {
-            if other.user == *user && either_covers_other(&other.nodes, nodes) {
-                let reason =
-                    format!("workloads {name} and {other_name} have the same user on the same nodes");
-                self.add_error(line, reason);
-                break;
-            }
+        if let Some(index) = self.document.nodes_by_user.get(user)
+            && let Some(other) = index.find(nodes, |own, theirs, _| own.covers(theirs) || theirs.covers(own))
+        {
+            let reason = format!("workloads {name} and {other} have the same user on the same nodes");
+            self.add_error(line, reason);
         }
         self.document.mentions.push((line, Mention::User(user.clone())));
     }
@@ -454,12 +474,19 @@ impl Reader {
     /// Checks that no other workload has the interface of `workload` on any of its nodes.
     fn check_interface(&mut self, name: &str, workload: &Workload, line: u64) {
         let Some(interface) = &workload.interface else { return };
-        let mut others = self.document.policy.workloads.values();
-        if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
-            let reason =
-                format!("workloads {name} and {} have the same interface on the same nodes", other.name);
+        let head = node_index::head(interface);
+        let workloads = &self.document.policy.workloads;
+        let shares_bridge = |other: &NodeId| {
+            workloads.get(other.as_str()).is_some_and(|other| other.shares_bridge_with(workload))
+        };
+        let other = node_index::related(&self.nodes_by_interface, head.clone())
+            .find_map(|index| index.find(&workload.nodes, |_, _, owner| shares_bridge(owner)))
+            .cloned();
+        if let Some(other) = other {
+            let reason = format!("workloads {name} and {other} have the same interface on the same nodes");
             self.add_error(line, reason);
         }
+        self.nodes_by_interface.entry(head).or_default().insert(&workload.nodes, &workload.name);
         self.document.mentions.push((line, Mention::Interface(workload.name.clone(), interface.clone())));
     }
 
@@ -514,11 +541,6 @@ impl Reader {
     }
 }
 
-/// Whether a glob of one list covers a glob of the other.
-fn either_covers_other(one: &[NameGlob], other: &[NameGlob]) -> bool {
-    one.iter().any(|a| other.iter().any(|b| a.covers(b) || b.covers(a)))
-}
-
 /// The entries of `routes`.
 impl Reader {
     fn route(&mut self, entry: RouteEntry) {
@@ -540,6 +562,10 @@ impl Reader {
             self.document.mentions.push((line, Mention::Labels(methods.clone(), subset.labels.clone())));
         }
         self.document.policy.routes.push(&methods, route);
+        let index = self.document.routed.len();
+        for glob in methods.globs() {
+            self.document.routes_by_glob.entry(glob.to_string()).or_default().insert(index);
+        }
         self.document.routed.push(methods);
     }
 

@@ -2,60 +2,55 @@
 //! both, the user gets the rights of only one workload. A change may not add such a pair, but may keep a pair that the current
 //! policy has.
 
-use super::{Document, by_line};
+use super::{Document, MAX_ERRORS, by_line};
 use crate::lines::LineMessage;
 use p2p_policy::{Policy, Workload};
 use p2p_types::NodeId;
+use std::collections::BTreeSet;
 
-/// Two workloads that have the same user, and whose patterns can match the same node.
-#[derive(Debug)]
-pub(super) struct SharedUser {
-    /// The line of the second workload's user.
-    line: u64,
-    /// The workload whose name sorts first, which gets the user.
-    first: NodeId,
-    second: NodeId,
-}
+impl Document {
+    /// Records the user of `workload`, which stands in `line`.
+    pub(super) fn record_user(&mut self, workload: &Workload, line: u64) {
+        if workload.user.is_empty() {
+            return;
+        }
+        self.nodes_by_user.entry(workload.user.clone()).or_default().insert(&workload.nodes, &workload.name);
+        self.user_lines.insert(workload.name.clone(), line);
+    }
 
-impl SharedUser {
-    /// The warning or error about this pair.
-    pub(super) fn to_message(&self) -> LineMessage {
-        let Self { line, first, second } = self;
+    /// Errors, each as `line N: message`, for the workloads that share a user, and that are new, or have another user or more
+    /// nodes than in the policy `before`.
+    pub fn new_shared_users(&self, before: &Policy) -> Vec<String> {
+        by_line(self.shared_user_messages(|name| self.has_grown(name, before)))
+    }
+
+    /// A message for each selected workload that shares its user. The number of pairs can grow with the square of the document's
+    /// size, so a message names only one other workload, and the search ends when no more messages would be reported.
+    pub(super) fn shared_user_messages(&self, is_selected: impl Fn(&NodeId) -> bool) -> Vec<LineMessage> {
+        let mut messages = BTreeSet::new();
+        for workload in self.policy.workloads.values() {
+            if messages.len() == MAX_ERRORS {
+                break;
+            }
+            let Some(index) = self.nodes_by_user.get(&workload.user) else { continue };
+            if let Some(other) = index.find(&workload.nodes, |_, _, owner| *owner != workload.name)
+                && is_selected(&workload.name)
+            {
+                messages.insert(self.shared_user_message(&workload.name, other));
+            }
+        }
+        messages.into_iter().collect()
+    }
+
+    fn shared_user_message(&self, one: &NodeId, other: &NodeId) -> LineMessage {
+        // The workload whose name sorts first gets the user.
+        let first = one.min(other);
+        let second = one.max(other);
         let message = format!(
             "workloads {first} and {second} have the same user, and a node can match the `nodes` of both; there the user \
              counts only as {first}. Give them different users, or patterns that no name matches twice"
         );
-        LineMessage { line: *line, message }
-    }
-}
-
-impl Document {
-    /// Records each earlier workload that shares its user with `workload`, whose user stands in `line`.
-    pub(super) fn record_shared_user(&mut self, workload: &Workload, line: u64) {
-        if workload.user.is_empty() {
-            return;
-        }
-        for other in self.policy.workloads.values() {
-            if other.user == workload.user && other.shares_node_with(workload) {
-                self.shared_users.push(SharedUser {
-                    line,
-                    first: other.name.clone(),
-                    second: workload.name.clone(),
-                });
-            }
-        }
-    }
-
-    /// An error, as `line N: message`, for each pair of workloads that share a user, if one of the two is new, or has another
-    /// user or more nodes than in the policy `before`.
-    pub fn new_shared_users(&self, before: &Policy) -> Vec<String> {
-        let mut messages = Vec::new();
-        for pair in &self.shared_users {
-            if self.has_grown(&pair.first, before) || self.has_grown(&pair.second, before) {
-                messages.push(pair.to_message());
-            }
-        }
-        by_line(messages)
+        LineMessage { line: self.user_lines[second], message }
     }
 
     /// Whether the workload `name` is new, or has a user or nodes that it lacks in `before`.
@@ -70,7 +65,7 @@ impl Document {
 
 #[cfg(test)]
 mod tests {
-    use crate::policy::{Document, parse};
+    use crate::policy::{Document, MAX_ERRORS, parse};
     use p2p_policy::Policy;
 
     fn with(user: &str, nodes: &str) -> Document {
@@ -86,6 +81,19 @@ mod tests {
             assert!(document.new_shared_users(&Policy::default()).is_empty());
             assert!(document.warnings(None).is_empty());
         }
+    }
+
+    #[test]
+    fn the_search_among_many_crossing_workloads_ends_at_the_limit() {
+        let workloads: String = (0..200)
+            .map(|at| {
+                format!(
+                    "  a{at}: {{nodes: ['a{at}-*'], user: app}}\n  b{at}: {{nodes: ['*-b{at}'], user: app}}\n"
+                )
+            })
+            .collect();
+        let document = parse(&format!("workloads:\n{workloads}")).unwrap();
+        assert_eq!(document.shared_user_messages(|_| true).len(), MAX_ERRORS);
     }
 
     #[test]

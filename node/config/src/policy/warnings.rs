@@ -1,6 +1,6 @@
 //! Warnings about entries of a policy that are valid, but probably not what the author meant.
 
-use super::{Document, SharedUser, by_line};
+use super::{Document, by_line};
 use crate::{declared::DEFAULT_PORTS, lines::LineMessage};
 use p2p_policy::{InterfaceGlob, Labels, NameGlob, Policy, Route};
 use p2p_types::{NodeId, Protocol, Scope, ServiceName, scope::MethodGlob, suggest::nearest};
@@ -70,7 +70,7 @@ impl Document {
         // A set, because one line may mention the same name several times.
         let mut warnings: BTreeSet<_> = about_names.chain(about_routes).take(WARNINGS_MAX).collect();
         warnings.extend(self.shadowed.iter().cloned());
-        warnings.extend(self.shared_users.iter().map(SharedUser::to_message));
+        warnings.extend(self.shared_user_messages(|_| true));
         by_line(warnings.into_iter().collect())
     }
 
@@ -115,13 +115,23 @@ impl Document {
 
     /// The first route after `index` that matches all methods of `glob`, and more.
     fn wider_route_after(&self, index: usize, glob: &MethodGlob) -> Option<&Route> {
-        for (route, methods) in self.policy.routes.entries().iter().zip(&self.routed).skip(index + 1) {
-            if methods.globs().iter().any(|other| other.covers(glob) && other != glob) {
-                return Some(route);
-            }
-        }
-        None
+        let text = glob.to_string();
+        // A wider glob is `*`, or ends in a star after a dot or the slash of this glob.
+        let prefix_lengths = std::iter::once(0).chain(text.match_indices(['.', '/']).map(|(at, _)| at + 1));
+        let first = prefix_lengths
+            .map(|length| format!("{}*", &text[..length]))
+            .filter(|wider| *wider != text)
+            .filter_map(|wider| self.routes_by_glob.get(&wider)?.range(index + 1..).next().copied())
+            .min()?;
+        self.policy.routes.entries().get(first)
     }
+}
+
+/// Whether `warning` only says that a service, node, user or bridge does not exist now, and suggests no similar name. That is
+/// usual while a cluster is set up. Coordinators send warnings as text, so the text decides.
+pub fn is_about_absence(warning: &str) -> bool {
+    let phrases = ["no node provides ", "no member is named ", "there is no Unix user ", " has a bridge "];
+    phrases.iter().any(|phrase| warning.contains(phrase)) && !warning.contains("did you mean")
 }
 
 /// A warning if the subject of a token looks like a pattern, a workload of `policy` or a keyword.
@@ -433,6 +443,23 @@ mod tests {
             fine.into_iter().chain([allow("workload:orders"), allow("ci-bot"), split("shop.*", "blue")])
         {
             assert_eq!(review(&document).unwrap().warnings(Some(&inventory())), [""; 0], "{document}");
+        }
+    }
+
+    #[test]
+    fn an_absence_is_told_from_a_typo() {
+        for (document, expected) in [
+            ("access: [{methods: [cache/*], allow: [admin]}]", true),
+            ("access: [{methods: [shop.Paymnts/*], allow: [admin]}]", false),
+            ("workloads: {a: {nodes: [storage-1]}}", true),
+            ("workloads: {a: {nodes: [web1]}}", false),
+            ("workloads: {a: {nodes: [web-1], user: odrers}}", true),
+            ("workloads: {billing: {nodes: [web-1], interface: br-x}}", true),
+            ("workloads: {billing: {nodes: [web-1], interface: br-biling}}", false),
+            ("listeners: [{listen: 5432, nodes: [web-1]}]", false),
+        ] {
+            let warnings = review(document).unwrap().warnings(Some(&inventory()));
+            assert_eq!(is_about_absence(&warnings[0]), expected, "{warnings:?}");
         }
     }
 
