@@ -80,7 +80,8 @@ class Gunicorns(Mesh):
             host, instance = server.split("-")
             self.register(host, "api", port, "http", f"--instance={instance}", *check)
         self.await_instances("c", "api", len(servers))
-        self.allow("api", ["c"])
+        providers = ",".join(sorted({server[0] for server in servers}))
+        self.allow("api", ["c"], f"--providers={providers}")
 
     def providers(self):
         return self.instances("c", "api")

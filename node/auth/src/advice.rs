@@ -1,7 +1,9 @@
 //! Tells a refused caller of a user service what would admit it. Nothing here decides about a call.
+//!
+//! No advice adds a node, user or bridge to an existing workload, because those callers would get all its other grants.
 
 use super::{Caller, connection::ListenerConnection};
-use p2p_config::Listener;
+use p2p_config::{Listener, policy::unused_workload_name};
 use p2p_policy::{Decision, InterfaceGlob, Policy, Requester};
 use p2p_types::{NodeId, Principal};
 
@@ -17,14 +19,12 @@ pub(super) fn for_denied_call(
     if let Some(workload) = requester.workload {
         // The error has advice only if the entry node has forwarded the call, and so left the decision to this node. Otherwise
         // the advice is in the log of the entry node's listener.
-        let entry_node = requester.forwarded_by?;
-        if !decision.is_unlisted() {
+        if requester.forwarded_by.is_none() || !decision.is_unlisted() {
             return None;
         }
         let target = target_to_allow(policy, path)?;
         return Some(format!(
-            "an admin can allow it with `p2pctl policy allow {target} --workload {workload} --nodes {}`",
-            entry_node.name
+            "an admin can allow it with `p2pctl policy allow {target} --workload {workload}`"
         ));
     }
     match requester.principal {
@@ -71,25 +71,41 @@ pub(super) fn command_to_allow_local(
     let target = target_to_allow(policy, path)?;
     let command = format!("p2pctl policy allow {target}");
     let node = &listener_connection.node;
+    let no_policy = Policy::default();
+    let policy = policy.unwrap_or(&no_policy);
     if let Some(workload) = caller.workload() {
-        return Some(format!("{command} --workload {workload} --nodes {node}"));
+        return Some(format!("{command} {}", flags_for_workload(workload, node, policy)?));
     }
     let uid = caller.user()?.uid;
-    if let Some(name) = caller.connection.user_name()
-        && can_name_workload_after(name, policy)
-    {
-        return Some(format!("{command} --workload {name} --user {name} --nodes {node}"));
-    }
-    Some(format!("{command} --workload uid-{uid} --user {uid} --nodes {node}"))
+    Some(format!("{command} {}", flags_for_user(uid, caller.connection.user_name(), node, policy)?))
 }
 
-/// Whether a workload can have the name of its `user`: that is a valid name, and not that of another user's workload.
-fn can_name_workload_after(user: &str, policy: Option<&Policy>) -> bool {
-    if !is_shell_safe(user) || user.parse::<NodeId>().is_err() {
-        return false;
+/// The flags that admit the callers of `workload` at `node`.
+fn flags_for_workload(workload: &NodeId, node: &NodeId, policy: &Policy) -> Option<String> {
+    let Some(declared) = policy.workloads.get(workload.as_str()) else {
+        return Some(format!("--workload {workload} --nodes {node}"));
+    };
+    if declared.runs_on(node) {
+        return Some(format!("--workload {workload}"));
     }
-    let Some(policy) = policy else { return true };
-    policy.workloads.get(user).is_none_or(|workload| workload.user == user)
+    // Only a listener's own `workload` can name a workload of other nodes.
+    let name = unused_workload_name(policy, workload.as_str(), node.as_str())?;
+    Some(format!("--workload {name} --nodes {node}  # then set the listener's workload to {name}"))
+}
+
+/// The flags that admit a Unix user at `node`. A new workload is named after the user, if possible.
+fn flags_for_user(uid: u32, user_name: Option<&str>, node: &NodeId, policy: &Policy) -> Option<String> {
+    if let Some(workload) = policy.workload_of(node, uid, user_name) {
+        return Some(format!("--workload {workload}"));
+    }
+    if let Some(user) = user_name
+        && is_shell_safe(user)
+        && let Some(name) = unused_workload_name(policy, user, node.as_str())
+    {
+        return Some(format!("--workload {name} --user {user} --nodes {node}"));
+    }
+    let name = unused_workload_name(policy, &format!("uid-{uid}"), node.as_str())?;
+    Some(format!("--workload {name} --user {uid} --nodes {node}"))
 }
 
 /// The command that admits a token's subject or a certificate to `path`.
@@ -136,7 +152,7 @@ pub(super) fn for_bridge(
             let service = listener.service.as_ref().map_or("SERVICE", |service| service.as_str());
             format!(
                 "if only one project uses it, an admin can admit it with `p2pctl policy allow {namespace}{service} --workload \
-                 {workload} --interface {bridge} --nodes {node}`; for an existing workload, name that and omit --nodes"
+                 {workload} --interface {bridge} --nodes {node}`"
             )
         }
     }
@@ -159,4 +175,27 @@ fn workload_name_for<'a>(bridge: &'a str, policy: Option<&Policy>) -> &'a str {
 /// Whether `text` can appear unquoted in a suggested command: no shell interprets it, and it is not taken for an option.
 fn is_shell_safe(text: &str) -> bool {
     !text.starts_with('-') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_advice_widens_a_workload() {
+        let policy =
+            p2p_config::policy::parse("workloads: {shop: {nodes: ['web-*'], user: shop}}").unwrap().policy;
+        let id = |name: &str| name.parse::<NodeId>().unwrap();
+        for (user, node, expected) in [
+            (Some("shop"), "web-1", "--workload shop"),
+            (Some("shop"), "staging-1", "--workload shop-staging --user shop --nodes staging-1"),
+            (Some("cron"), "web-1", "--workload cron --user cron --nodes web-1"),
+            (None, "web-1", "--workload uid-7 --user 7 --nodes web-1"),
+        ] {
+            assert_eq!(flags_for_user(7, user, &id(node), &policy).unwrap(), expected);
+        }
+        let flags = |node| flags_for_workload(&id("shop"), &id(node), &policy).unwrap();
+        assert_eq!(flags("web-1"), "--workload shop");
+        assert!(flags("staging-1").starts_with("--workload shop-staging --nodes staging-1 "));
+    }
 }

@@ -145,6 +145,51 @@ fn concurrent_allows_lose_no_rule() {
 }
 
 #[test]
+fn allow_stops_before_it_widens_a_workload_and_offers_a_new_one() {
+    let host = Host::coordinator();
+    host.works(&host.as_admin("policy allow db --workload shop --user 7 --nodes web-1 --providers c-1"));
+    let before = host.works(&host.as_admin("policy get --at 1"));
+    let staging =
+        host.as_admin("policy allow staging.db --workload shop --nodes stage-1 stage-2 --providers c-1");
+
+    let stop = host.fails(&staging, 2);
+    assert!(stop.contains("let clients on stage-1, stage-2 call db, as workload shop"), "{stop}");
+    assert!(
+        stop.contains("--providers c-1 --workload shop-stage --user 7 --nodes 'stage-1,stage-2'"),
+        "{stop}"
+    );
+    let dry_run = host.run(&format!("{staging} --dry-run"));
+    assert!(dry_run.status.success() && text(&dry_run.stderr).contains("this would also"), "{dry_run:?}");
+    fs::write(host.path().join("p.yaml"), &before).expect("written");
+    host.fails(&format!("{staging} --file p.yaml"), 2);
+    assert_eq!(fs::read_to_string(host.path().join("p.yaml")).expect("read"), before);
+
+    assert!(host.works(&format!("{staging} --yes")).contains("version 2 is enforced"));
+    assert!(host.works(&staging).starts_with("version 2 "), "a repetition needs no consent");
+}
+
+#[test]
+fn allow_warns_only_of_the_mistakes_that_it_adds() {
+    let host = Host::coordinator();
+    let older =
+        "access: [{methods: [old/*], allow: [admins]}]\nproviders: [{services: ['*'], nodes: [c-1]}]\n";
+    fs::write(host.path().join("p.yaml"), older).expect("written");
+    host.works(&host.as_admin("policy apply p.yaml"));
+    let stderr_of = |line: &str| {
+        let output = host.run(&host.as_admin(line));
+        assert!(output.status.success(), "{output:?}");
+        text(&output.stderr)
+    };
+    for _ in 0..2 {
+        let stderr =
+            stderr_of("policy allow db --workload shop --user no-such-user --interface br-shop --nodes c-1");
+        assert!(!stderr.contains("warning"), "{stderr}");
+    }
+    let stderr = stderr_of("policy allow db --workload cron --user 7 --nodes c1");
+    assert!(stderr.contains("did you mean c-1?") && stderr.matches("warning").count() == 1, "{stderr}");
+}
+
+#[test]
 fn a_user_is_one_workload_whether_given_by_name_or_by_uid() {
     let host = Host::coordinator();
     host.works(&host.as_admin("policy allow db --workload named --user root --nodes * --providers c-1"));

@@ -68,6 +68,16 @@ fn allow_lists_the_announcers_or_requires_the_providers() {
 }
 
 #[test]
+fn allow_stops_before_it_cuts_off_the_provider_of_a_granted_service() {
+    let (host, _server) = with_database();
+    save(&host, &format!("{GRANT}providers: [{{services: ['*'], nodes: ['*']}}]\n"));
+    host.works(&host.as_admin("policy apply p.yaml"));
+    let stop = host.fails(&host.as_admin("policy allow db --providers standby-1"), 2);
+    assert!(stop.contains("stop the calls of db at c-1"), "{stop}");
+    host.works(&host.as_admin("policy allow db --providers standby-1 --providers c-1"));
+}
+
+#[test]
 fn allow_finds_a_service_that_was_just_registered() {
     let (host, server) = with_database();
     // The node delays the publication of a change that follows another.

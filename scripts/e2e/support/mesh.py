@@ -87,9 +87,12 @@ class Mesh:
         self.p2pctl(at, "services", "register", service, upstream, f"--protocol={protocol}", *flags)
 
     def allow(self, service: str, callers: Iterable[str], *flags: str) -> None:
-        """Lets this user call a service, as the workload `app` at the nodes `callers`."""
+        """Lets this user call a service, as the workload `app` at the nodes `callers`.
+
+        Both nodes of a pair may be callers, and then share all grants of `app`.
+        """
         workload = "--workload=app", f"--user={os.geteuid()}", f"--nodes={','.join(callers)}"
-        self.cluster.p2pctl("policy", "allow", service, *workload, *flags)
+        self.cluster.p2pctl("policy", "allow", service, *workload, "--yes", *flags)
 
     def route(self, *routes: dict[str, object]) -> None:
         """Replaces the routes of the current policy."""

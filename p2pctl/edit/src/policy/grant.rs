@@ -37,7 +37,7 @@ fn has_rule_without(policy: &Policy, glob: &MethodGlob, caller: &Allow) -> bool 
 }
 
 impl Draft {
-    /// Admits `caller` to `methods`. Methods that a narrower rule reserves stay closed, and are named in warnings.
+    /// Admits `caller` to `methods`. Methods that a narrower rule reserves stay closed, and are named in notes.
     pub fn allow(&mut self, methods: &Methods, caller: &Allow) -> Result<()> {
         let before = self.policy.clone();
         let named = &methods.glob;
@@ -57,21 +57,21 @@ impl Draft {
         if self.index.rule_of(named).is_none() {
             self.add_rule(named, caller)?;
         }
-        self.warn_of_narrower_rules(&before, methods, caller);
-        self.warn_of_missing_via(methods, caller);
+        self.report_narrower_rules(&before, methods, caller);
+        self.note_missing_via(methods, caller);
         self.verify(&before, methods, caller)
     }
 
-    /// Names each narrower rule that stays closed to `caller`, and each narrower rule that the edit has opened as a side effect.
-    fn warn_of_narrower_rules(&mut self, before: &Policy, methods: &Methods, caller: &Allow) {
+    /// Names each narrower rule that stays closed to `caller`, and each narrower rule that the edit has opened.
+    fn report_narrower_rules(&mut self, before: &Policy, methods: &Methods, caller: &Allow) {
         let flag = match caller.workload() {
             Some(workload) => format!("--workload {workload}"),
             None => format!("--caller {}", quoted(&caller.to_string())),
         };
         for Methods { glob, .. } in self.parts_of(methods) {
             if has_rule_without(&self.policy, &glob, caller) {
-                self.warnings.push(format!(
-                    "{glob} keeps its stricter rule; to open it, too: p2pctl policy allow {} {flag}",
+                self.notes.push(format!(
+                    "{glob} keeps its stricter rule. To open it, too: p2pctl policy allow {} {flag}",
                     shell_argument(&glob)
                 ));
             } else if !is_named(&glob, methods) && has_rule_without(before, &glob, caller) {
@@ -83,16 +83,16 @@ impl Draft {
         }
     }
 
-    /// Warns that a rule without `via` does not trust workers to forward a caller's certificate.
-    fn warn_of_missing_via(&mut self, methods: &Methods, caller: &Allow) {
+    /// Notes that a rule without `via` does not trust workers to forward a caller's certificate.
+    fn note_missing_via(&mut self, methods: &Methods, caller: &Allow) {
         let has_certificate = matches!(caller, Allow::Admin | Allow::Node | Allow::Certificate(_));
         let lacks_via = self
             .admission(methods, caller)
             .is_some_and(|admission| !admission.through_any_node && admission.via.is_none());
         if has_certificate && lacks_via {
-            self.warnings.push(format!(
-                "a client whose certificate matches {caller} is refused for {} through any worker but the provider or \
-                 the certificate's own node; to trust other nodes to forward it, list them in the rule's `via`",
+            self.notes.push(format!(
+                "A client whose certificate matches {caller} is refused for {} through any worker but the provider or \
+                 the certificate's own node. To trust other nodes to forward it, list them in the rule's `via`.",
                 methods.glob
             ));
         }

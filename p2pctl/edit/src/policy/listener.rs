@@ -70,11 +70,14 @@ impl Draft {
                 }
                 entry[key] = strings(current.iter().chain(added));
                 is_changed = true;
-                if let Some(nodes) = NameGlob::remainder(&existing.nodes, &desired.nodes) {
-                    self.warnings.push(format!(
-                        "the new `{key}` of the listener {} also apply on {nodes}",
-                        existing.label()
-                    ));
+                let Some(nodes) = NameGlob::remainder(&existing.nodes, &desired.nodes) else { continue };
+                let label = existing.label();
+                if key == "allowed_origins" {
+                    self.side_effects
+                        .push(format!("let pages of the new origins use the listener {label} on {nodes}"));
+                } else {
+                    self.notes
+                        .push(format!("The new `{key}` of the listener {label} also apply on {nodes}."));
                 }
             }
         }

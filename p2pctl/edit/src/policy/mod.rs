@@ -40,8 +40,12 @@ pub struct Draft {
     /// The methods of each rule.
     methods: Vec<Vec<MethodGlob>>,
     index: GlobIndex,
-    /// Effects that the diff does not show.
+    /// Wider or lost access that the command's arguments do not ask for. Each completes the sentence "this would also …".
+    pub side_effects: Vec<String>,
+    /// Probable mistakes, and requested changes of access that the diff does not show.
     pub warnings: Vec<String>,
+    /// Information that needs no action.
+    pub notes: Vec<String>,
 }
 
 impl Draft {
@@ -53,7 +57,9 @@ impl Draft {
             policy: Policy::default(),
             methods: Vec::new(),
             index: GlobIndex::default(),
+            side_effects: Vec::new(),
             warnings: Vec::new(),
+            notes: Vec::new(),
         };
         draft.reparse()?;
         Ok(draft)
@@ -62,6 +68,11 @@ impl Draft {
     /// The policy with all edits so far.
     pub fn policy(&self) -> &Policy {
         &self.policy
+    }
+
+    /// The text before the edits.
+    pub fn original(&self) -> &str {
+        &self.original
     }
 
     /// Whether an edit has changed the text.

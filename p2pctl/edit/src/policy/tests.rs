@@ -109,7 +109,7 @@ proptest! {
         let after = policy::parse(&edited.text).unwrap().policy;
         for who in CALLERS.into_iter().chain(["workload:new"]) {
             for path in PATHS {
-                let is_kept = edited.warnings.iter().any(|warning| warning.starts_with(&format!("{path} keeps")));
+                let is_kept = edited.notes.iter().any(|note| note.starts_with(&format!("{path} keeps")));
                 let is_requested = who == format!("workload:{name}") && grant.1.glob.matches(path) && !is_kept;
                 for needs_rule in [false, true] {
                     let expected = if is_requested { [true; 2] } else { decisions(&before, who, path, needs_rule) };
@@ -182,11 +182,9 @@ fn other_workloads_follow_a_later_change_of_the_default() {
 
 #[test]
 fn no_user_moves_to_another_workload() {
-    for (name, user, nodes, error) in [
-        ("shop", "eve", "web-1", "the user shop"),
-        ("other", "eve", "web-1", "no user"),
-        ("app", "shop", "*-1", "use --workload shop"),
-    ] {
+    for (name, user, nodes, error) in
+        [("shop", "eve", "web-1", "the user shop"), ("app", "shop", "*-1", "use --workload shop")]
+    {
         let refusal = grant("a.B/*", name, user, nodes)
             .add_to(&format!("default: allow\n{WORKLOADS}"))
             .unwrap_err()
@@ -237,20 +235,20 @@ fn a_narrower_rule_gains_the_workload_only_if_it_reserves_nothing() {
         let text = format!("access:\n- {{methods: [a.B/Put], allow: [{method}]}}\n{service}");
         let draft = grant("a.B/*", "shop", "shop", "web-1").add_to(&text).unwrap();
         assert_eq!(decisions(&draft.policy, "workload:shop", "a.B/Put", true), [gains; 2], "{text}");
-        assert_eq!(draft.warnings.concat().contains("policy allow a.B/Put --workload shop"), !gains);
+        assert_eq!(draft.notes.concat().contains("policy allow a.B/Put --workload shop"), !gains);
         assert_eq!(draft.warnings.concat().contains("policy disallow a.B/Put --workload shop"), gains);
     }
 }
 
 #[test]
-fn a_new_workload_gets_a_warning_of_its_other_rights() {
-    let open = grant("a.B/*", "shop", "root", "*").add_to("default: allow\n").unwrap().warnings.join("\n");
+fn a_new_workload_gets_a_note_of_its_other_rights() {
+    let open = grant("a.B/*", "shop", "root", "*").add_to("default: allow\n").unwrap().notes.join("\n");
     assert!(open.contains("shop can also call every service without a rule, because the default is allow"));
-    assert!(open.contains("on every node, root now calls"), "{open}");
+    assert!(open.contains("On every node, root now calls"), "{open}");
     for text in ["default: deny\n", ""] {
-        let closed = grant("a.B/*", "shop", "root", "web-*").add_to(text).unwrap().warnings.join("\n");
+        let closed = grant("a.B/*", "shop", "root", "web-*").add_to(text).unwrap().notes.join("\n");
         assert!(!closed.contains("without a rule"), "{closed}");
-        assert!(closed.contains("on web-*, root now calls"), "{closed}");
+        assert!(closed.contains("On web-*, root now calls"), "{closed}");
     }
 }
 
@@ -283,13 +281,58 @@ fn without_a_default_only_coordinators_among_the_nodes_are_admitted() {
 }
 
 #[test]
-fn a_mistyped_workload_is_replaced_on_request_or_once_it_has_no_rights() {
+fn a_mistyped_workload_is_replaced_only_on_request() {
     let mistyped = grant("a.B/*", "shop", "shpo", "wbe-1").add_to("default: deny\n").unwrap().text;
     let mut correct = grant("a.B/*", "shop", "shop", "web-1");
-    let withdrawn = correct.add_to(&disallow(&mistyped, "*", "workload:shop").text).unwrap();
+    correct.add_to(&disallow(&mistyped, "*", "workload:shop").text).unwrap_err();
     correct.0.replace = true;
-    for draft in [withdrawn, correct.add_to(&mistyped).unwrap()] {
-        assert!(draft.text.contains("shop: {nodes: [web-1], user: shop}"), "{}", draft.text);
+    let draft = correct.add_to(&mistyped).unwrap();
+    assert!(draft.text.contains("shop: {nodes: [web-1], user: shop}"), "{}", draft.text);
+}
+
+#[test]
+fn a_workload_without_a_rule_keeps_its_nodes() {
+    let draft = grant("a.B/*", "shop", "shop", "job-1").add_to(WORKLOADS).unwrap();
+    assert_eq!(comma_separated(&draft.policy.workloads["shop"].nodes), "web-*, job-1");
+}
+
+#[test]
+fn access_beyond_the_arguments_is_a_side_effect() {
+    let granted =
+        |workload| format!("{WORKLOADS}access: [{{methods: [db/*], allow: ['workload:{workload}']}}]\n");
+    for (glob, workload, nodes, expected) in [
+        ("db/*", "shop", "job-1", ""),
+        ("api/*", "shop", "web-*", ""),
+        ("api/*", "shop", "web-1", "let workload shop call api from web-* (except web-1)"),
+        ("api/*", "shop", "*", "let clients on * (except web-*) call db, as workload shop"),
+        ("db/*", "other", "web-*", ""),
+        ("api/*", "other", "web-*", "let the user other call db, as workload other"),
+    ] {
+        let mut command = grant(glob, workload, workload, nodes);
+        let draft = command.add_to(&granted(workload)).unwrap();
+        assert_eq!(draft.side_effects.concat(), expected);
+        assert!(command.add_to(&draft.text).unwrap().side_effects.is_empty(), "a repetition changes nothing");
+        command.0.replace = true;
+        assert!(command.add_to(&granted(workload)).unwrap().side_effects.is_empty());
+    }
+}
+
+#[test]
+fn a_separate_workload_has_only_the_new_callers() {
+    let draft = Draft::new(SHOP).unwrap();
+    for (nodes, interface, expected) in [
+        ("stage-*", None, Some("shop-stage [shop] [] stage-*")),
+        ("web-*", Some("br-shop"), Some("shop-containers [] [br-shop] web-*")),
+        ("web-1", None, None),
+        ("*", None, None),
+    ] {
+        let Command(declaration, _) = grant("api/*", "shop", "shop", nodes);
+        let interface: Option<p2p_policy::InterfaceGlob> = interface.map(|text| text.parse().unwrap());
+        let described = draft.separate_workload(&declaration, interface.as_ref()).map(|workload| {
+            let bridge = comma_separated(&workload.interface);
+            format!("{} [{}] [{bridge}] {}", workload.name, workload.user, comma_separated(&workload.nodes))
+        });
+        assert_eq!(described.as_deref(), expected);
     }
 }
 
@@ -391,8 +434,19 @@ fn hosts_and_origins_add_up_in_an_existing_listener() {
     assert_eq!(listener.hosts, ["a.example", "b.example"]);
     assert_eq!(listener.allowed_origins, ["https://app.example"]);
     assert_eq!(
-        draft.warnings,
-        ["the new `hosts` of the listener 127.0.0.1:18000 also apply on web-* (except web-1)"]
+        draft.notes,
+        ["The new `hosts` of the listener 127.0.0.1:18000 also apply on web-* (except web-1)."]
+    );
+    assert!(draft.side_effects.is_empty());
+
+    let listener = p2p_policy::PolicyListener {
+        allowed_origins: vec!["*".to_owned()],
+        ..p2p_policy::PolicyListener::at("127.0.0.1:18000".parse().unwrap())
+    };
+    draft.listen(&"shop".parse().unwrap(), listener).unwrap();
+    assert_eq!(
+        draft.side_effects,
+        ["let pages of the new origins use the listener 127.0.0.1:18000 on job-1"]
     );
 }
 

@@ -1,12 +1,13 @@
 //! The declaration of a workload: its Unix user, its bridges and its nodes.
 //!
 //! A *workload* is a caller without credentials, which a node recognizes by its Unix user or by the network bridge of its
-//! containers. Rules name only the workload, so a change of its declaration moves all its rights at once. That is why such a
-//! change needs `--replace` or gets a warning.
+//! containers. Rules name only the workload, so a change of its declaration moves all its rights at once. So only `--replace`
+//! removes a node, user or bridge, and adding one is a side effect if the workload has other grants.
 
 use super::{Draft, comma_separated, shell_argument, strings, workload_entry};
 use crate::yaml::render::display;
 use anyhow::{Result, bail, ensure};
+use p2p_config::policy::unused_workload_name;
 use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, Workload};
 use p2p_types::{NodeId, scope::MethodGlob};
 use serde_yaml::Value;
@@ -20,7 +21,7 @@ pub struct Declaration {
     pub user: Option<String>,
     /// The nodes on which the workload runs.
     pub nodes: Vec<NameGlob>,
-    /// Whether the previous user and nodes may lose the workload's rights.
+    /// Whether the settings replace the previous ones, with all that this means for the workload's other grants.
     pub replace: bool,
 }
 
@@ -37,7 +38,7 @@ impl Draft {
         // 1. The workload as it will be.
         let existing = self.policy.workloads.get(name.as_str()).cloned();
         let workload = match &existing {
-            Some(existing) => self.updated(existing, declaration, interface)?,
+            Some(existing) => updated(existing, declaration, interface)?,
             None => Workload {
                 name: name.clone(),
                 nodes: declaration.nodes.clone(),
@@ -49,14 +50,16 @@ impl Draft {
             !workload.nodes.is_empty(),
             "workload {name} is new; give its --nodes, and --user or --interface"
         );
-        // 2. Rules name a workload without its nodes, so the grant also applies on the nodes that the command does not name.
-        if !declaration.nodes.is_empty() {
-            for node in globs_not_covered(&workload.nodes, &declaration.nodes) {
-                self.warnings
-                    .push(format!("this also applies to workload {name} on {node}; --replace removes that, with all its other access there"));
-            }
+        // 2. Rules name a workload without its nodes, so a new grant also applies on the nodes that the command does not name.
+        let is_granted = self.granted_methods(name).iter().any(|glob| glob.covers(methods));
+        if !is_granted
+            && !declaration.nodes.is_empty()
+            && let Some(nodes) = NameGlob::remainder(&workload.nodes, &declaration.nodes)
+        {
+            self.side_effects
+                .push(format!("let workload {name} call {} from {nodes}", shell_argument(methods)));
         }
-        // 3. Only a new or changed declaration is checked and warned of.
+        // 3. Only a new or changed declaration is checked and reported.
         if let Some(existing) = &existing
             && existing.user == workload.user
             && existing.interface == workload.interface
@@ -67,8 +70,9 @@ impl Draft {
         self.check_distinct(&workload)?;
         if let Some(existing) = &existing {
             self.warn_of_lost_rights(existing, &workload);
+            self.report_widening(existing, &workload, methods, declaration.replace);
         }
-        self.warn_of_new_callers(&workload, methods);
+        self.note_implied_access(&workload, methods);
         // 4. Write the declaration.
         let mut workloads = self.get("workloads")?;
         // YAML reads a name such as 7 as a number, so the existing key is found by its text and reused.
@@ -87,13 +91,46 @@ impl Draft {
         self.set("workloads", workloads)
     }
 
+    /// A new workload for the callers that `declaration` and `interface` would add to an existing workload. `None` if they add
+    /// no callers, or if those cannot be told from the callers of a declared workload.
+    pub fn separate_workload(
+        &self,
+        declaration: &Declaration,
+        interface: Option<&InterfaceGlob>,
+    ) -> Option<Workload> {
+        let mut workload = self.policy.workloads.get(declaration.name.as_str())?.clone();
+        let new_nodes: Vec<_> =
+            globs_not_covered(&declaration.nodes, &workload.nodes).into_iter().cloned().collect();
+        let mut user = declaration.user.clone();
+        let mut interface = interface.cloned();
+        let qualifier = if let Some(node) = new_nodes.first() {
+            workload.nodes.clone_from(&new_nodes);
+            node.to_string()
+        } else {
+            // On the same nodes, the existing workload keeps its user and bridge.
+            user = user.filter(|user| *user != workload.user);
+            interface = interface.filter(|interface| Some(interface) != workload.interface.as_ref());
+            if !declaration.nodes.is_empty() {
+                workload.nodes.clone_from(&declaration.nodes);
+            }
+            if interface.is_some() { "containers".to_owned() } else { user.clone()? }
+        };
+        if user.is_some() || interface.is_some() {
+            workload.user = user.unwrap_or_default();
+            workload.interface = interface;
+        }
+        workload.name = unused_workload_name(&self.policy, declaration.name.as_str(), &qualifier)?;
+        self.check_distinct(&workload).ok()?;
+        Some(workload)
+    }
+
     /// Fails if another workload has the same user or bridge. On each node, a user or a bridge belongs to one workload at most.
     fn check_distinct(&self, workload: &Workload) -> Result<()> {
         if let Some(other) =
             self.other_users_on_same_nodes(workload).find(|other| other.user == workload.user)
         {
             bail!(
-                "user {} on {} is already a workload; use --workload {}",
+                "user {} on {} is already a workload; use --workload {} without --user, --interface or --nodes",
                 other.user,
                 comma_separated(&other.nodes),
                 other.name
@@ -102,7 +139,7 @@ impl Draft {
         let mut others = self.policy.workloads.values().filter(|other| other.name != workload.name);
         if let Some(other) = others.find(|other| other.shares_bridge_with(workload)) {
             bail!(
-                "interface {} on {} is already a workload; use --workload {}",
+                "interface {} on {} is already a workload; use --workload {} without --user, --interface or --nodes",
                 comma_separated(&other.interface),
                 comma_separated(&other.nodes),
                 other.name
@@ -131,60 +168,25 @@ impl Draft {
         })
     }
 
-    /// The `existing` workload with the settings of the command. A workload that has rights loses no user, interface or node
-    /// without `--replace`.
-    fn updated(
-        &self,
-        existing: &Workload,
-        declaration: &Declaration,
-        interface: Option<&InterfaceGlob>,
-    ) -> Result<Workload> {
-        let has_rights =
-            self.policy.default == DefaultAccess::Allow || !self.granted_methods(&existing.name).is_empty();
-        let replaces = declaration.replace || !has_rights;
-        let user = declaration.user.clone().unwrap_or_else(|| existing.user.clone());
-        ensure!(
-            replaces || user == existing.user,
-            "workload {} is declared with {}; add --replace to correct that, or choose another --workload",
-            existing.name,
-            if existing.user.is_empty() {
-                "no user".to_owned()
-            } else {
-                format!("the user {}", existing.user)
-            }
-        );
-        let interface = interface.or(existing.interface.as_ref()).cloned();
-        if !replaces
-            && interface != existing.interface
-            && let Some(previous) = &existing.interface
-        {
-            bail!(
-                "workload {} is declared with the interface {previous}; add --replace to correct that, or choose another --workload",
-                existing.name
-            );
-        }
-        let nodes = if replaces && !declaration.nodes.is_empty() {
-            declaration.nodes.clone()
-        } else {
-            existing
-                .nodes
-                .iter()
-                .chain(globs_not_covered(&declaration.nodes, &existing.nodes))
-                .cloned()
-                .collect()
-        };
-        Ok(Workload { name: existing.name.clone(), nodes, user, interface })
-    }
-
     /// The methods whose rules list the workload `name` or `authenticated`. A rule that lists only `anonymous` is left out, since
     /// it grants the workload nothing that others lack.
     pub(super) fn granted_methods(&self, name: &NodeId) -> Vec<&MethodGlob> {
-        let entries = [workload_entry(name), Allow::Authenticated];
+        self.methods_listing(&[workload_entry(name), Allow::Authenticated])
+    }
+
+    /// The methods whose rules list one of `callers`.
+    fn methods_listing(&self, callers: &[Allow]) -> Vec<&MethodGlob> {
         let rules = self.policy.access.entries().iter().zip(&self.methods);
         rules
-            .filter(|(rule, _)| entries.iter().any(|who| rule.allow.contains(who)))
+            .filter(|(rule, _)| callers.iter().any(|caller| rule.allow.contains(caller)))
             .flat_map(|(_, globs)| globs)
             .collect()
+    }
+
+    /// The methods besides `methods` whose rules list `caller`, separated by commas.
+    fn other_grants(&self, caller: Allow, methods: &MethodGlob) -> String {
+        let granted = self.methods_listing(&[caller]);
+        comma_separated(granted.into_iter().filter(|glob| !methods.covers(glob)).map(shell_argument))
     }
 
     /// Warns of the nodes, the user and the interface that the `existing` workload has and `updated` lacks, with the services
@@ -220,35 +222,101 @@ impl Draft {
         }
     }
 
-    /// Warns of what declaring `workload` does besides granting `methods`: the other methods that its callers gain, and the
-    /// effect of having no user, or root.
-    fn warn_of_new_callers(&mut self, workload: &Workload, methods: &MethodGlob) {
+    /// Reports the callers that `updated` has and `existing` lacks, if they gain more than `methods`. With `--replace`, the
+    /// command asks for that.
+    fn report_widening(
+        &mut self,
+        existing: &Workload,
+        updated: &Workload,
+        methods: &MethodGlob,
+        replace: bool,
+    ) {
+        let name = &existing.name;
+        let grants = self.other_grants(workload_entry(name), methods);
+        if grants.is_empty() {
+            return;
+        }
+        let mut new_callers = Vec::new();
+        if let Some(nodes) = NameGlob::remainder(&updated.nodes, &existing.nodes) {
+            new_callers.push(format!("clients on {nodes}"));
+        }
+        if updated.user != existing.user {
+            new_callers.push(format!("the user {}", updated.user));
+        }
+        if let Some(interface) = &updated.interface
+            && updated.interface != existing.interface
+        {
+            new_callers.push(format!("the containers on {interface}"));
+        }
+        for callers in new_callers {
+            if replace {
+                self.warnings.push(format!("as workload {name}, {callers} may also call {grants}"));
+            } else {
+                self.side_effects.push(format!("let {callers} call {grants}, as workload {name}"));
+            }
+        }
+    }
+
+    /// Notes what the policy grants to every workload besides `methods`, and the effect of having no user, or root.
+    fn note_implied_access(&mut self, workload: &Workload, methods: &MethodGlob) {
         let name = &workload.name;
-        let others = self.granted_methods(name).into_iter().filter(|glob| !methods.covers(glob));
-        let gains = comma_separated(others);
-        if !gains.is_empty() {
-            self.warnings.push(format!("as workload {name}, these callers may also call {gains}"));
+        let grants = self.other_grants(Allow::Authenticated, methods);
+        if !grants.is_empty() {
+            self.notes.push(format!("Like every workload, {name} may also call {grants}."));
         }
         if self.policy.default == DefaultAccess::Allow {
-            self.warnings.push(format!(
-                "workload {name} can also call every service without a rule, because the default is allow"
+            self.notes.push(format!(
+                "Workload {name} can also call every service without a rule, because the default is allow."
             ));
         }
         match workload.user.as_str() {
-            "" if workload.interface.is_none() => self.warnings.push(format!(
-                "workload {name} has no --user, so only a listener with `--workload {name}` uses it; for a Unix user, \
-                 repeat this with --user USER --replace, and for containers with --interface BRIDGE"
+            "" if workload.interface.is_none() => self.notes.push(format!(
+                "Workload {name} has no --user or --interface, so only a listener with `--workload {name}` uses it."
             )),
             "root" | "0" => {
                 let is_everywhere = workload.nodes.iter().any(|nodes| nodes.to_string() == "*");
                 let nodes = if is_everywhere { "every node".to_owned() } else { comma_separated(&workload.nodes) };
-                self.warnings.push(format!(
-                    "on {nodes}, root now calls your services only as workload {name}, and no longer as the node or an admin"
+                self.notes.push(format!(
+                    "On {nodes}, root now calls your services only as workload {name}, and no longer as the node or an admin."
                 ));
             }
             _ => {}
         }
     }
+}
+
+/// The `existing` workload with the settings of the command. It loses no user, interface or node without `--replace`, even if no
+/// rule lists it: a node's own `access` may.
+fn updated(
+    existing: &Workload,
+    declaration: &Declaration,
+    interface: Option<&InterfaceGlob>,
+) -> Result<Workload> {
+    let name = &existing.name;
+    let user = declaration.user.clone().unwrap_or_else(|| existing.user.clone());
+    ensure!(
+        declaration.replace || existing.user.is_empty() || user == existing.user,
+        "workload {name} is declared with the user {}; choose another --workload, or add --replace to move all its access to \
+         {user}",
+        existing.user
+    );
+    if !declaration.replace
+        && let Some(previous) = &existing.interface
+        && let Some(interface) = interface
+        && interface != previous
+    {
+        bail!(
+            "workload {name} is declared with the interface {previous}; choose another --workload, or add --replace to move \
+             all its access to {interface}"
+        );
+    }
+    let nodes = if declaration.replace && !declaration.nodes.is_empty() {
+        declaration.nodes.clone()
+    } else {
+        existing.nodes.iter().chain(globs_not_covered(&declaration.nodes, &existing.nodes)).cloned().collect()
+    };
+    let interface = interface.or(existing.interface.as_ref()).cloned();
+    Ok(Workload { name: name.clone(), nodes, user, interface })
 }
 
 /// The `globs` that no glob of `covering` covers.

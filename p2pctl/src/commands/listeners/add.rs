@@ -431,7 +431,11 @@ fn next_command(args: &AddArgs, workload: Option<&NodeId>, node: &str) -> String
         Some(_) | None => "SERVICE".to_owned(),
     };
     let caller = match workload {
-        Some(workload) => workload.as_str(),
+        // `--nodes` would give this node all other grants of an existing workload.
+        Some(workload) => {
+            let command = format!("p2pctl policy allow {} --workload {workload}", quoted(&service));
+            return format!("{command}  # for a new workload, add --nodes {node}");
+        }
         None if args.listen.socket.ip().to_canonical().is_loopback() => "NAME --user USER",
         None => "NAME --interface BRIDGE",
     };

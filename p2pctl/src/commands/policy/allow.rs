@@ -10,12 +10,14 @@ use super::{
     listen, methods, providers,
 };
 use crate::{
+    command_line::CommandLine,
+    consent::SideEffects,
     error::{Failure, Outcome},
     output::{Output, quoted},
     session::Session,
 };
 use clap::Args;
-use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, PolicyListener};
+use p2p_policy::{Allow, DefaultAccess, InterfaceGlob, NameGlob, Policy, PolicyListener, Workload};
 use p2p_types::{NodeId, Protocol, scope::MethodGlob};
 use p2pctl_edit::policy::{Declaration, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use std::{cell::RefCell, collections::BTreeSet};
@@ -29,8 +31,11 @@ const NAMED_MAX: usize = 8;
 /// to the service's access rule. The output shows the diff, and the other callers that are allowed.
 ///
 /// The first rule for a service also says which nodes may provide the service, so that no other host can
-/// take its calls. By default, those are the members that announce the service now. To add a node later,
-/// run the command with only --providers.
+/// take its calls. By default, that is the member that announces the service now. If several members do, you
+/// must choose with --providers. To add a node later, run the command with only --providers.
+///
+/// The command stops if it would grant more than its arguments name. For example, new nodes, a new user or a
+/// new bridge would get all other grants of the workload, too. Use a new workload for them, or add --yes.
 ///
 /// With --by-name, clients on every node of the workload can connect to the service by its name, on any port.
 /// So can the containers on the workload's --interface. With --listen, clients on the host connect to a port
@@ -82,13 +87,16 @@ pub(crate) struct AllowArgs {
     #[arg(long, requires = "workload")]
     replace: bool,
     /// Nodes that may provide the service, in addition to those that the policy lists; * matches any text.
-    /// The first rule for a service requires this with --file, and if no member or an ephemeral member
-    /// announces the service
+    /// The first rule for a service requires this with --file, and unless exactly one member announces the
+    /// service and is not ephemeral
     #[arg(long, value_name = "NODES", value_delimiter = ',', num_args = 1..)]
     providers: Vec<NameGlob>,
     /// Protocol of the service: grpc, http or tcp. By default, the registered protocol
     #[arg(long)]
     protocol: Option<Protocol>,
+    /// Go ahead even if the change grants or removes more access than the arguments name
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     pub(super) edit: EditOptions,
 }
@@ -100,8 +108,10 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     // The listener that the edit has added. The edit runs again after a conflict, and its last run decides.
     let listener = RefCell::new(None);
     let edit = async |draft: &mut Draft| {
+        let before = draft.policy().clone();
         let earlier_nodes = args.nodes_in(draft);
-        declare_workload(args, draft)?;
+        let mut side_effects = SideEffects::default();
+        declare_workload(args, draft, &mut side_effects)?;
         let is_redeclared = draft.is_changed();
         grant(args, &named, draft, session).await?;
         if !args.providers.is_empty() {
@@ -118,6 +128,7 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
                 check_user_is_unique(draft, workload, session, output).await?;
             }
         }
+        require_consent(args, draft, &before, side_effects, session).await?;
         providers::add_announcers(draft, is_file, session, output).await
     };
     let (draft, exit) = args.edit.run(session, output, edit).await?;
@@ -130,8 +141,37 @@ pub(super) async fn run(args: &AllowArgs, session: &Session<'_>, output: &Output
     }
     let added = listener.take();
     print_how_to_connect(args, &draft, added.as_ref(), session, output).await;
-    args.edit.print_next_step(output);
+    if args.edit.dry_run && !args.yes && !draft.side_effects.is_empty() {
+        output.note("Nothing was changed. Without --dry-run, this command stops and shows the alternatives.");
+    } else {
+        args.edit.print_next_step(output);
+    }
     Ok(exit)
+}
+
+/// Stops if the edit has side effects, unless the user consents. A dry run only shows them. `before` is the policy before the
+/// edit, and `side_effects` has the alternatives so far.
+async fn require_consent(
+    args: &AllowArgs,
+    draft: &mut Draft,
+    before: &Policy,
+    mut side_effects: SideEffects,
+    session: &Session<'_>,
+) -> Result<(), Failure> {
+    if !args.providers.is_empty() && args.edit.file.is_none() {
+        let service = providers::name_of(&args.service);
+        let nodes = providers::cut_off(&service, before, draft.policy(), session).await;
+        if !nodes.is_empty() {
+            draft.side_effects.push(format!("stop the calls of {service} at {}", comma_separated(&nodes)));
+            side_effects.offer("keep the current providers", providers::command_with(&nodes));
+        }
+    }
+    let verb = if args.edit.dry_run { "would" } else { "will" };
+    for effect in &draft.side_effects {
+        side_effects.add(effect);
+        draft.warnings.push(format!("this {verb} also {effect}"));
+    }
+    side_effects.require_consent(args.yes || args.edit.dry_run)
 }
 
 /// Prints where the workload's clients reach the service, or how to open a listener. `added` is the listener of this command.
@@ -173,22 +213,71 @@ impl AllowArgs {
         workload.map(|workload| workload.nodes.clone()).unwrap_or_default()
     }
 
+    /// The settings of the workload, if the command names one.
+    fn declaration(&self) -> Option<Declaration> {
+        let name = self.workload.clone()?;
+        Some(Declaration { name, user: self.user.clone(), nodes: self.nodes.clone(), replace: self.replace })
+    }
+
     /// The entries to add to the rule.
     fn entries(&self) -> Vec<Allow> {
         self.workload.iter().map(workload_entry).chain(self.callers.iter().cloned()).collect()
     }
 }
 
-/// Declares or updates the workload, if the command names one.
-fn declare_workload(args: &AllowArgs, draft: &mut Draft) -> Result<(), Failure> {
-    let Some(name) = &args.workload else { return Ok(()) };
-    let declaration = Declaration {
-        name: name.clone(),
-        user: args.user.clone(),
-        nodes: args.nodes.clone(),
-        replace: args.replace,
-    };
-    draft.declare(&declaration, args.interface.as_ref(), &args.service).map_err(refused_edit)
+/// The user's command without the settings of the workload.
+fn command_without_declaration() -> CommandLine {
+    // `--nodes` takes all words up to the next flag.
+    let mut words = Vec::new();
+    let mut is_in_nodes = false;
+    for word in std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()) {
+        if word.starts_with('-') {
+            is_in_nodes = word == "--nodes";
+        }
+        if !is_in_nodes {
+            words.push(word);
+        }
+    }
+    let mut command = CommandLine::new(words);
+    for flag in ["--nodes", "--user", "--interface"] {
+        command.remove(flag);
+    }
+    command
+}
+
+/// The user's command for another `workload`.
+fn command_for(workload: &Workload) -> CommandLine {
+    let mut command = command_without_declaration();
+    command.set("--workload", workload.name.as_str());
+    if !workload.user.is_empty() {
+        command.add("--user", &workload.user);
+    }
+    if let Some(interface) = &workload.interface {
+        command.add("--interface", &interface.to_string());
+    }
+    command.add("--nodes", &providers::node_list(&workload.nodes));
+    command
+}
+
+/// Declares or updates the workload, if the command names one. If that has side effects, offers the commands that have none.
+fn declare_workload(
+    args: &AllowArgs,
+    draft: &mut Draft,
+    side_effects: &mut SideEffects,
+) -> Result<(), Failure> {
+    let Some(declaration) = args.declaration() else { return Ok(()) };
+    let separate_workload = draft.separate_workload(&declaration, args.interface.as_ref());
+    draft.declare(&declaration, args.interface.as_ref(), &args.service).map_err(refused_edit)?;
+    if draft.side_effects.is_empty() {
+        return Ok(());
+    }
+    if let Some(workload) = separate_workload {
+        side_effects
+            .offer("give the new callers a workload of their own", command_for(&workload).to_string());
+    }
+    let purpose = format!("allow workload {} as it is, on all its nodes", declaration.name);
+    side_effects.offer(purpose, command_without_declaration().to_string());
+    Ok(())
 }
 
 /// Adds the callers to the rules of the `named` methods.
@@ -279,7 +368,7 @@ async fn check_user_is_unique(
             continue;
         };
         return Err(Failure::usage(format!(
-            "that user is already a workload; use --workload {other} without --user"
+            "that user is already a workload; use --workload {other} without --user, --interface or --nodes"
         )));
     }
     Ok(())

@@ -109,7 +109,7 @@ fn address(listener: &PolicyListener, support: NameSupport) -> String {
 }
 
 /// What the user must set up so that clients can resolve the name of `listener`, and the user's own `hosts`: DNS records, and
-/// the line for Docker. Also warns of the nodes on which containers cannot reach the name.
+/// the line for Docker. Also names the nodes on which containers cannot reach the name.
 pub(super) fn resolution_notes(
     workload: &Workload,
     listener: &PolicyListener,
@@ -151,7 +151,7 @@ pub(super) fn resolution_notes(
     if !without_virtual_ip.is_empty() {
         let service = if listener.service.is_some() { listener.target() } else { "SERVICE".to_owned() };
         notes.push(format!(
-            "warning: on {}, containers cannot reach {name}, because it has no virtual IP there; for them, run there: {}",
+            "On {}, containers cannot reach {name}, because it has no virtual IP there. For them, run there: {}",
             first_nodes(&without_virtual_ip),
             command_for_containers(&service, "PORT")
         ));
@@ -208,14 +208,14 @@ mod tests {
         ] {
             assert!(notes.contains(expected), "{notes}");
         }
-        assert!(!notes.contains("18001") && !notes.contains("warning"), "{notes}");
+        assert!(!notes.contains("18001") && !notes.contains("cannot reach"), "{notes}");
     }
 
     #[test]
     fn nodes_without_a_virtual_ip_get_the_port() {
         let mixed = notes(&[NameSupport::AnyPort, NameSupport::OnePort]);
         assert!(mixed.contains("On web-2, clients connect to db.orders.p2p.internal:18001."), "{mixed}");
-        assert!(mixed.contains("warning: on web-2, containers cannot reach"), "{mixed}");
+        assert!(mixed.contains("On web-2, containers cannot reach"), "{mixed}");
 
         let address_only = notes(&[NameSupport::AddressOnly]);
         assert!(address_only.contains("connect to 127.191.218.94:18001"), "{address_only}");

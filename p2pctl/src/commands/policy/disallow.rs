@@ -78,8 +78,8 @@ fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Resu
     draft.disallow(&named.glob, callers).map_err(refused_edit)?;
     if !draft.is_changed() {
         check_no_workload_is_meant(draft, callers)?;
-        draft.warnings.push(format!(
-            "no rule lists {} for {}; `p2pctl policy who` shows the grants",
+        draft.notes.push(format!(
+            "No rule lists {} for {}; `p2pctl policy who` shows the grants.",
             comma_separated(callers),
             named.glob
         ));

@@ -1,6 +1,6 @@
 //! What `allow`, `disallow` and `default` share: reading the policy, storing the edit, and printing it.
 
-use super::{apply::report, check, diff::between};
+use super::{apply::report, diff::between, findings};
 use crate::{
     commands::config::file::FileOption,
     error::{Exit, Failure},
@@ -9,7 +9,6 @@ use crate::{
 };
 use clap::Args;
 use p2p_client::Connection;
-use p2p_config::policy;
 use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo};
 use p2pctl_edit::policy::Draft;
 use serde::Serialize;
@@ -153,12 +152,8 @@ impl EditOptions {
                 Err(error) if error.is_conflict() || read().await?.version != before.version => continue,
                 Err(error) => return Err(session.call_failure(&error)),
             };
-            draft.warnings.extend(match &after.check {
-                Some(check) => check.warnings.clone(),
-                // The coordinator's check may fail although the change is applied.
-                None => warnings_of(&after.document, session, output).await,
-            });
-            warn(&draft.warnings, output);
+            findings::add_new(&mut draft, &after.document, after.check.clone(), session, output).await;
+            print_remarks(&draft, output);
             let exit = report(&before, &after, &draft.warnings, output)?;
             return Ok((draft, exit));
         }
@@ -166,16 +161,12 @@ impl EditOptions {
     }
 }
 
-/// The warnings of `policy check`.
-async fn warnings_of(document: &str, session: &Session<'_>, output: &Output) -> Vec<String> {
-    let Ok(parsed) = policy::review(document) else { return Vec::new() };
-    let Some(mut checked) = check::check_at_cluster(document, session, output).await else {
-        return check::offline_warnings(&parsed);
-    };
-    if !checked.refusal.is_empty() {
-        checked.warnings.push(format!("the cluster would refuse this: {}", checked.refusal));
+/// Prints the warnings and notes of `draft`.
+fn print_remarks(draft: &Draft, output: &Output) {
+    warn(&draft.warnings, output);
+    for note in &draft.notes {
+        output.note(note);
     }
-    checked.warnings
 }
 
 /// Prints an edit that is not applied to the cluster.
@@ -186,8 +177,8 @@ async fn propose(
     session: &Session<'_>,
     output: &Output,
 ) -> Result<(Draft, Exit), Failure> {
-    draft.warnings.extend(warnings_of(document, session, output).await);
-    warn(&draft.warnings, output);
+    findings::add_new(&mut draft, document, None, session, output).await;
+    print_remarks(&draft, output);
     if diff.is_empty() {
         output.note("The policy needs no change.");
     }

@@ -146,8 +146,8 @@ pub(super) async fn add(
     draft.listen(workload, listener.clone()).map_err(refused_edit)?;
     let declared = draft.policy().workloads.get(workload.as_str());
     if !options.by_name && declared.is_some_and(|workload| workload.interface.is_some()) {
-        draft.warnings.push(format!(
-            "containers cannot reach {socket}; for them, use --by-name instead of --listen, or run on each host: {}",
+        draft.notes.push(format!(
+            "Containers cannot reach {socket}. For them, use --by-name instead of --listen, or run on each host: {}",
             command_for_containers(&target, &socket.port().to_string())
         ));
     }

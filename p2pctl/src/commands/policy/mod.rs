@@ -9,6 +9,7 @@ mod default;
 mod diff;
 mod disallow;
 mod edit;
+mod findings;
 mod get;
 mod history;
 mod listen;

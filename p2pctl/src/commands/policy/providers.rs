@@ -1,23 +1,28 @@
 //! The entry of `providers` that `p2pctl policy allow` writes.
 //!
 //! `providers` says which nodes may provide a service, so that no other host can take its calls. A cluster refuses a policy that
-//! newly names a service without such an entry. Unless the user lists the nodes, the entry gets the members that *announce* the
-//! service now, that is, have registered it.
+//! newly names a service without such an entry. Unless the user lists the nodes, the entry gets the member that *announces* the
+//! service now, that is, has registered it. If several members do, one of them may be a staging host, so the user must choose.
 
 use super::edit::refused_edit;
 use crate::{
+    command_line::CommandLine,
+    consent::SideEffects,
     error::Failure,
     output::{Output, quoted},
     session::Session,
 };
 use p2p_client::Connection;
-use p2p_policy::NameGlob;
+use p2p_policy::{NameGlob, Policy};
 use p2p_proto::v1::UncoveredService;
-use p2p_types::scope::MethodGlob;
+use p2p_types::{NodeId, ServiceName, advice::first_few, scope::MethodGlob};
 use p2pctl_edit::policy::{Draft, comma_separated};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 const PASS_PROVIDERS: &str = "Add --providers with the nodes that may provide it, such as --providers 'db-*'";
+
+/// The maximum number of announcers for which a command of their own is offered.
+const OFFERED_MAX: usize = 4;
 
 /// The delays before the coordinator is asked again about a service that no member announces. `services register` returns before
 /// gossip has spread the service, and a script runs `policy allow` right after it.
@@ -29,8 +34,8 @@ pub(super) fn name_of(methods: &MethodGlob) -> String {
     super::methods::service(methods).unwrap_or_else(|| methods.to_string())
 }
 
-/// Adds an entry of `providers` for each service that `draft` newly names and that has no entry. The entry lists the members that
-/// announce the service.
+/// Adds an entry of `providers` for each service that `draft` newly names and that has no entry. The entry lists the member that
+/// announces the service.
 pub(super) async fn add_announcers(
     draft: &mut Draft,
     is_file: bool,
@@ -59,10 +64,72 @@ pub(super) async fn add_announcers(
     }
     for service in uncovered {
         if required.iter().any(|name| name.as_str() == service.name) {
-            draft.provide(&service.name, &lasting_nodes(&service)?).map_err(refused_edit)?;
+            let nodes = lasting_nodes(&service)?;
+            if nodes.len() > 1 {
+                return Err(choice_needed(&service.name, &nodes));
+            }
+            draft.provide(&service.name, &nodes).map_err(refused_edit)?;
         }
     }
     Ok(())
+}
+
+/// The failure if several `nodes` announce `service`.
+fn choice_needed(service: &str, nodes: &[NameGlob]) -> Failure {
+    let mut side_effects = SideEffects::default();
+    side_effects
+        .add(format!("share the calls of {service} among all nodes that announce it: {}", first_few(nodes)));
+    for node in nodes.iter().take(OFFERED_MAX) {
+        side_effects.offer(format!("let only {node} provide it"), command_with(std::slice::from_ref(node)));
+    }
+    side_effects.offer("let all of them provide it", command_with(nodes));
+    side_effects.stop().line("Choose with --providers, which also takes a pattern such as 'db-*'.")
+}
+
+/// The user's command, with `nodes` as further providers.
+pub(super) fn command_with(nodes: &[NameGlob]) -> String {
+    let mut command = CommandLine::current();
+    command.add("--providers", &node_list(nodes));
+    command.to_string()
+}
+
+/// `nodes` as the value of a flag.
+pub(super) fn node_list(nodes: &[NameGlob]) -> String {
+    nodes.iter().map(NameGlob::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The nodes that serve the clients of `service` under the policy `before`, and that `after` excludes. A first grant has no
+/// clients yet. The result is empty if the cluster does not list its services.
+pub(super) async fn cut_off(
+    service: &str,
+    before: &Policy,
+    after: &Policy,
+    session: &Session<'_>,
+) -> Vec<NameGlob> {
+    let has_rule = before.access.names().iter().any(|name| name.split('/').next() == Some(service));
+    // An entry with named nodes only gains nodes.
+    let is_restricted = before.providers_of(service).is_some_and(|entry| !includes_every_node(&entry.nodes));
+    let Ok(named) = ServiceName::or_pattern(service) else { return Vec::new() };
+    if !has_rule || is_restricted {
+        return Vec::new();
+    }
+    let mut nodes = BTreeSet::new();
+    for registered in super::methods::registered(session).await.unwrap_or_default() {
+        for provider in &registered.providers {
+            if let Ok(node) = provider.node_id.parse::<NodeId>()
+                && named.includes(&registered.name)
+                && before.excludes(&node, &registered.name).is_none()
+                && after.excludes(&node, &registered.name).is_some()
+            {
+                nodes.insert(node);
+            }
+        }
+    }
+    nodes.iter().filter_map(|node| node.as_str().parse().ok()).collect()
+}
+
+fn includes_every_node(nodes: &[NameGlob]) -> bool {
+    nodes.iter().any(|glob| glob.to_string() == "*")
 }
 
 /// The members that announce `service`. Fails if no member does, or if a list of their names would soon be out of date.
@@ -88,7 +155,7 @@ fn lasting_nodes(service: &UncoveredService) -> Result<Vec<NameGlob>, Failure> {
 pub(super) fn restriction_note(draft: &Draft, methods: &MethodGlob) -> Option<String> {
     let name = name_of(methods);
     let nodes = &draft.policy().providers_of(&name)?.nodes;
-    if nodes.iter().any(|glob| glob.to_string() == "*") {
+    if includes_every_node(nodes) {
         return None;
     }
     let subject =
@@ -102,6 +169,16 @@ pub(super) fn restriction_note(draft: &Draft, methods: &MethodGlob) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn several_announcers_need_a_choice() {
+        let message = choice_needed("db", &["db-1".parse().unwrap(), "stage-1".parse().unwrap()]).message;
+        assert!(
+            message.contains("--providers db-1\n") && message.contains("--providers 'db-1,stage-1'"),
+            "{message}"
+        );
+        assert!(!message.contains("--yes"), "{message}");
+    }
 
     #[test]
     fn announcers_are_listed_only_if_there_are_some_and_none_is_ephemeral() {
