@@ -23,6 +23,7 @@ impl CommandLine {
         let mut arguments: Vec<String> = words.into_iter().collect();
         let end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
         let trailing = arguments.split_off(end);
+        hide_token(&mut arguments);
         Self { arguments, trailing }
     }
 
@@ -60,6 +61,20 @@ impl CommandLine {
     }
 }
 
+/// Replaces an access token with a placeholder, because an offered command may end up in a job's log.
+fn hide_token(arguments: &mut [String]) {
+    let is_secret = |value: &str| value != "-" && !value.starts_with('@');
+    let mut follows_flag = false;
+    for word in arguments {
+        if follows_flag && is_secret(word) {
+            "TOKEN".clone_into(word);
+        } else if word.strip_prefix("--token=").is_some_and(is_secret) {
+            "--token=TOKEN".clone_into(word);
+        }
+        follows_flag = word == "--token";
+    }
+}
+
 /// Whether `word` is `FLAG=VALUE`.
 fn has_attached_value(word: &str, flag: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| name == flag)
@@ -83,6 +98,15 @@ impl fmt::Display for CommandLine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_is_not_repeated() {
+        let words = "--token secret --token=secret --token @file --token - policy get";
+        assert_eq!(
+            CommandLine::new(words.split(' ').map(str::to_owned)).to_string(),
+            "p2pctl --token TOKEN --token=TOKEN --token @file --token - policy get"
+        );
+    }
 
     #[test]
     fn flags_change_only_before_the_separator() {

@@ -52,11 +52,7 @@ def test_dropping_a_health_url_prompts_at_a_terminal(register, stack):
     assert not has_url_after(b"y\n") and not has_url_after(b"", "--yes")
 
 
-@pytest.mark.parametrize("is_released", [False, True])
-def test_a_script_drops_a_setting_only_with_yes(pair, register, released_binaries, is_released):
-    if is_released:
-        pair.provider.stop()
-        pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
+def test_a_script_drops_a_setting_only_with_yes(pair, register):
     state = Path("provider/service_state.json")
     for flag in "--health-url=http://127.0.0.1:9/primary", "--label=release=v 1", "--standby", "--max-concurrent=9":
         assert "nothing was changed" not in register(flag) + register(flag)

@@ -5,7 +5,6 @@ mod deploy;
 pub(crate) mod deregister;
 mod dropped;
 pub(crate) mod list;
-mod listed_settings;
 pub(crate) mod register;
 pub(crate) mod state;
 pub(crate) mod stats;

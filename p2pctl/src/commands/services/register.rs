@@ -1,6 +1,6 @@
 //! `p2pctl services register`
 
-use super::{dropped, list, listed_settings, with_instance};
+use super::{dropped, list, with_instance};
 use crate::{
     command_line::CommandLine,
     commands::labels,
@@ -185,10 +185,9 @@ pub(crate) struct RegisterArgs {
 
 /// Runs the verb.
 pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let config = upstream_config(args)?;
-    let request = request(args, &config)?;
+    let request = request(args, &upstream_config(args)?)?;
     let connection = session.connect().await?;
-    let response = register(args, &config, request, &connection, session).await?;
+    let response = register(args, request, &connection, session).await?;
 
     let output = &output.changed(!response.unchanged);
     let service = response.service.clone().unwrap_or_default();
@@ -213,17 +212,12 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
 /// Sends `request`, and stops before it drops a setting without the user's consent.
 async fn register(
     args: &RegisterArgs,
-    config: &UpstreamConfig,
     mut request: RegisterWithOptionsRequest,
     connection: &Connection,
     session: &Session<'_>,
 ) -> Result<RegisterServiceResponse, Failure> {
     let typed = CommandLine::current();
     request.may_drop = overridden_settings(args, &typed);
-    if !args.yes {
-        let listed = listed_settings::dropped_by(config, connection, session).await;
-        consent_to_drop(listed, args, &typed, &mut request)?;
-    }
 
     // The node checks the process before it responds.
     let longer_check = args.health_timeout.saturating_sub(HEALTH_TIMEOUT);
