@@ -80,7 +80,8 @@ fn stored(manager: &UnixDatagram) -> (String, OwnedFd) {
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(manager, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC);
     let text = String::from_utf8_lossy(&text[..received.expect("a message").bytes]);
-    let name = text.trim().strip_prefix("FDSTORE=1\nFDNAME=").expect("a name").to_owned();
+    let name = text.trim().strip_prefix("FDSTORE=1\nFDNAME=").expect("a name");
+    let name = name.strip_suffix("\nFDPOLL=0").expect("systemd must not poll it").to_owned();
     let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = control.drain().next() else {
         panic!("no socket")
     };
