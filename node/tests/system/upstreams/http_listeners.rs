@@ -339,7 +339,9 @@ async fn a_request_whose_client_closes_at_once_arrives_and_is_then_cancelled() {
     let shop = Shop::start().await;
     for _ in 0..3 {
         let request = format!("POST /event HTTP/1.1\n{HOST}\ncontent-length: 4\n\nbody");
-        drop(Wire::request(shop.dedicated, &request).await);
+        // The node sees the end of the stream. The socket stays open, since only the table of `p2p-host` names a closed one's user.
+        let mut client = Wire::request(shop.dedicated, &request).await;
+        client.0.shutdown().await.expect("connected");
         let mut server = shop.accept(&["POST /event"]).await.0;
         server.until("body").await;
         assert_eq!(server.rest().await.unwrap_or_default(), "");
