@@ -104,7 +104,8 @@ def test_switches_outlast_a_restart_and_are_refused_where_they_do_not_apply(pair
     assert "drop the setting standby" in register()
     pair.provider.stop()
     pair.cluster.start("provider", released_binaries / "p2p-node", port=pair.provider.port).await_ready()
-    assert "drop the setting standby" in register()
+    # That release only warns of the loss, which shows that it has read the setting.
+    assert "drops the setting standby" in register()
 
 
 def test_a_disallow_that_removes_nothing_ends_with_a_suggestion(pair, register):

@@ -78,6 +78,13 @@ fn allow_stops_before_it_cuts_off_the_provider_of_a_granted_service() {
 }
 
 #[test]
+fn allow_stops_if_its_providers_exclude_every_host_of_the_service() {
+    let (host, _server) = with_database();
+    let stop = host.fails(&host.as_admin("policy allow db --providers typo-1"), 2);
+    assert!(stop.contains("stop the calls of db at c-1"), "{stop}");
+}
+
+#[test]
 fn allow_finds_a_service_that_was_just_registered() {
     let (host, server) = with_database();
     // The node delays the publication of a change that follows another.

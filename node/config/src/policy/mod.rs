@@ -189,6 +189,24 @@ pub fn review(text: &str) -> Result<Document, ValidationErrors> {
     reader.finish()
 }
 
+/// The indexes of the tests in `text` that expect a call to be allowed, although the policy denies it.
+pub fn denied_tests(text: &str) -> Vec<usize> {
+    let Ok((document, tests)) = read(text, options()) else { return Vec::new() };
+    let mut reader = Reader { document, ..Reader::default() };
+    let mut denied = Vec::new();
+    for (index, entry) in tests.iter().enumerate() {
+        let TestEntry { from: Some(from), method: Some(method), .. } = entry else { continue };
+        let expects_allowed = reader.is_first_choice(&entry.expect, "allow", "deny");
+        if expects_allowed
+            && let Some(decision) = reader.test_call(from, method, expects_allowed)
+            && !decision.allowed
+        {
+            denied.push(index);
+        }
+    }
+    denied
+}
+
 /// The warnings of [`review`] that need no cluster.
 #[cfg(test)]
 fn check(text: &str) -> Result<Vec<String>, ValidationErrors> {

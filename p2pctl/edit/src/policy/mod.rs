@@ -26,7 +26,7 @@ pub use workload::Declaration;
 use crate::yaml::{mapping, rewrite, without};
 use anyhow::{Context as _, Result, anyhow};
 use globs::GlobIndex;
-use p2p_config::policy::{parse, review};
+use p2p_config::policy::{denied_tests, parse, review};
 use p2p_policy::{Allow, DefaultAccess, Policy};
 use p2p_types::scope::MethodGlob;
 use serde_yaml::Value;
@@ -105,6 +105,20 @@ impl Draft {
     /// Removes `callers` from the rules for `methods`. No rule is deleted, since the next one would then decide.
     pub fn disallow(&mut self, methods: &MethodGlob, callers: &[Allow]) -> Result<()> {
         self.update_rules(methods, |allow, _| allow.retain(|caller| !callers.contains(caller)))
+    }
+
+    /// Makes the tests expect the denials that the edit has caused. Otherwise they would keep an emergency's edit from applying.
+    pub fn expect_denials(&mut self) -> Result<()> {
+        let denied = denied_tests(&self.text);
+        if !self.is_changed() || denied.is_empty() {
+            return Ok(());
+        }
+        let mut tests = self.get("tests")?;
+        for index in denied {
+            tests[index]["expect"] = "deny".into();
+        }
+        self.notes.push("The tests that expected this access now expect a denial.".to_owned());
+        self.set("tests", tests)
     }
 
     /// The edited text. Fails if one of the policy's own tests fails.

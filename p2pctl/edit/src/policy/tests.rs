@@ -420,6 +420,19 @@ fn a_listener_is_declared_once_for_all_nodes_that_need_it() {
 }
 
 #[test]
+fn a_test_of_the_policy_does_not_keep_access_from_being_removed() {
+    let text = "access: [{methods: [a.B/*], allow: [ci, cron]}]\ntests:\n  \
+        - {from: cron, method: a.B/Get, expect: allow}\n  - {from: ci, method: a.B/Get, expect: allow}  # deploys\n";
+    let mut draft = Draft::new(text).unwrap();
+    draft.disallow(&"a.B/*".parse().unwrap(), &["ci".parse().unwrap()]).unwrap();
+    draft.finish().unwrap_err();
+    draft.expect_denials().unwrap();
+    let edited = draft.finish().unwrap();
+    assert!(edited.contains("{from: cron, method: a.B/Get, expect: allow}"), "{edited}");
+    assert!(edited.contains("expect: deny}  # deploys"), "{edited}");
+}
+
+#[test]
 fn hosts_and_origins_add_up_in_an_existing_listener() {
     let mut draft = Draft::new(SHOP).unwrap();
     for (workload, host) in [("shop", "a.example"), ("shop", "a.example"), ("jobs", "b.example")] {

@@ -296,8 +296,8 @@ fn updated(
     let user = declaration.user.clone().unwrap_or_else(|| existing.user.clone());
     ensure!(
         declaration.replace || existing.user.is_empty() || user == existing.user,
-        "workload {name} is declared with the user {}; choose another --workload, or add --replace to move all its access to \
-         {user}",
+        "workload {name} is declared with the user {}; choose another --workload, or add --replace to take all its access from \
+         its present clients, and give it to {user}",
         existing.user
     );
     if !declaration.replace
@@ -306,8 +306,8 @@ fn updated(
         && interface != previous
     {
         bail!(
-            "workload {name} is declared with the interface {previous}; choose another --workload, or add --replace to move \
-             all its access to {interface}"
+            "workload {name} is declared with the interface {previous}; choose another --workload, or add --replace to take \
+             all its access from its present containers, and give it to {interface}"
         );
     }
     let nodes = if declaration.replace && !declaration.nodes.is_empty() {

@@ -52,6 +52,7 @@ pub(super) async fn run(args: &DefaultArgs, session: &Session<'_>, output: &Outp
         if default == DefaultAccess::Allow {
             return Ok(());
         }
+        draft.expect_denials().map_err(refused_edit)?;
         if draft.is_changed() && before.default != DefaultAccess::Deny {
             let after = Policy { audit: false, ..draft.policy().clone() };
             let stats = lockouts::statistics(session).await;

@@ -3,7 +3,7 @@
 use super::{
     base::without_base,
     check::{Reviewed, review},
-    lockouts,
+    lockouts, side_effects,
 };
 use crate::{
     error::{Exit, Outcome},
@@ -50,9 +50,14 @@ struct Compared<'a> {
 
 /// Runs the verb.
 pub(super) async fn run(args: &DiffArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let Reviewed { document, mut warnings, .. } = review(&args.file, session, output).await?;
+    let file = review(&args.file, session, output).await?;
     let connection = session.connect().await?;
     let base = session.response(connection.policy(GetPolicyRequest::default())).await?;
+    if side_effects::is_stale(&file, &base) {
+        output
+            .note(&format!("The file has not seen version {}, so `policy apply` would stop.", base.version));
+    }
+    let Reviewed { document, mut warnings, .. } = file;
     let stats = lockouts::statistics(session).await;
     warnings.extend(warn_of_lockouts(&base, &document, stats.as_ref(), output));
     warnings.extend(warn_of_closed_listeners(&base, &document, output));

@@ -76,6 +76,7 @@ fn remove_callers(draft: &mut Draft, named: &Methods, callers: &[Allow]) -> Resu
         check_declared(draft.policy(), workload)?;
     }
     draft.disallow(&named.glob, callers).map_err(refused_edit)?;
+    draft.expect_denials().map_err(refused_edit)?;
     if !draft.is_changed() {
         check_no_workload_is_meant(draft, callers)?;
         draft.notes.push(format!(

@@ -98,8 +98,8 @@ pub(super) fn node_list(nodes: &[NameGlob]) -> String {
     nodes.iter().map(NameGlob::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// The nodes that serve the clients of `service` under the policy `before`, and that `after` excludes. A first grant has no
-/// clients yet. The result is empty if the cluster does not list its services.
+/// The nodes that serve the clients of `service` under the policy `before`, and that `after` excludes. Before its first
+/// grant, a service is expected to have strays, so they count only if no node remains. The result is empty if the cluster does not list its services.
 pub(super) async fn cut_off(
     service: &str,
     before: &Policy,
@@ -110,20 +110,27 @@ pub(super) async fn cut_off(
     // An entry with named nodes only gains nodes.
     let is_restricted = before.providers_of(service).is_some_and(|entry| !includes_every_node(&entry.nodes));
     let Ok(named) = ServiceName::or_pattern(service) else { return Vec::new() };
-    if !has_rule || is_restricted {
+    if is_restricted {
         return Vec::new();
     }
     let mut nodes = BTreeSet::new();
+    let mut has_remaining_node = false;
     for registered in super::methods::registered(session).await.unwrap_or_default() {
         for provider in &registered.providers {
             if let Ok(node) = provider.node_id.parse::<NodeId>()
                 && named.includes(&registered.name)
                 && before.excludes(&node, &registered.name).is_none()
-                && after.excludes(&node, &registered.name).is_some()
             {
-                nodes.insert(node);
+                if after.excludes(&node, &registered.name).is_some() {
+                    nodes.insert(node);
+                } else {
+                    has_remaining_node = true;
+                }
             }
         }
+    }
+    if !has_rule && has_remaining_node {
+        return Vec::new();
     }
     nodes.iter().filter_map(|node| node.as_str().parse().ok()).collect()
 }

@@ -20,7 +20,7 @@ pub(super) fn add_unseen_change(
     name: &str,
     current: &PolicyInfo,
 ) {
-    if without_base(&current.document) == file.document || has_seen(file.base, current) {
+    if !is_stale(file, current) {
         return;
     }
     let PolicyInfo { version, applied_by, .. } = current;
@@ -37,6 +37,11 @@ pub(super) fn add_unseen_change(
         printable(&format!("keep those changes, merge them into {name}, and make this its first line")),
         Base::new(*version).to_string(),
     );
+}
+
+/// Whether `file` would undo a change that it has not seen, if it replaced the `current` version.
+pub(super) fn is_stale(file: &Reviewed, current: &PolicyInfo) -> bool {
+    without_base(&current.document) != file.document && !has_seen(file.base, current)
 }
 
 /// Whether a file with `base` may replace the `current` version.
