@@ -53,7 +53,7 @@ KEEPS_LOOPBACK = "provider-2"
 LOOPBACK, HOST_ADDRESS = "127.0.0.1", f"{namespaces.SUBNET}.254"
 NAMESPACED = "partner.shop.Stock"
 HEALTH_HOST = "shop.example"
-POLICY_VERSIONS_RETAINED = 10
+POLICY_VERSIONS_RETAINED = 10  # by every release; some retain more
 POLICY = """\
 workloads:
   app: {{nodes: ["entry-*"], user: {user}}}
@@ -381,7 +381,7 @@ class Rollout:
             self.p2pctl(name, "services enable shop-checked --wait 20s")
         if len(self.items("coordinator", "cluster join-token list")) != len(self.join_tokens):
             raise Trouble("join tokens were lost")
-        if len(self.items("coordinator", "policy history")) != min(self.policy_version, POLICY_VERSIONS_RETAINED):
+        if len(self.items("coordinator", "policy history")) < min(self.policy_version, POLICY_VERSIONS_RETAINED):
             raise Trouble("versions of the policy were lost")
         for entry in ENTRIES:
             wait_for(partial(responds_over_tcp, self.listeners[entry]), f"{entry} routes a TCP connection")

@@ -49,6 +49,49 @@ fn a_repeated_apply_makes_no_version_and_any_retained_version_can_be_restored() 
     assert!(host.fails(&host.as_admin("policy rollback --to 9"), 3).contains("version 9 is not kept"));
 }
 
+/// A policy in which only the workload `name` may call `db`. The rule is on line 5.
+fn policy_that_admits(name: &str) -> String {
+    format!(
+        "default: deny\nworkloads: {{{name}: {{nodes: [c-1]}}}}\nproviders: [{{services: [db], nodes: [c-1]}}]\n\
+         access:\n  - {{methods: [db/*], allow: ['workload:{name}']}}\n"
+    )
+}
+
+#[test]
+fn who_reads_an_earlier_version_or_a_file() {
+    let host = Host::coordinator();
+    let save = |name| fs::write(host.path().join("p.yaml"), policy_that_admits(name)).expect("written");
+    for name in ["earlier", "current"] {
+        save(name);
+        host.works(&host.as_admin("policy apply p.yaml"));
+    }
+    save("proposed");
+
+    for (flags, expected) in [("--at 1", "earlier"), ("--at 2", "current"), ("--file p.yaml", "proposed")] {
+        let rows = host.works(&host.as_admin(&format!("policy who db {flags}")));
+        assert!(rows.contains(&format!("workload:{expected}")), "{flags}: {rows}");
+        assert_eq!(rows.matches("workload:").count(), 1, "{flags}: {rows}");
+    }
+    assert!(host.fails(&host.as_admin("policy who --at 9"), 3).contains("version 9 is not kept"));
+    host.fails(&host.as_admin("policy who --at 1 --file p.yaml"), 2);
+}
+
+#[test]
+fn who_reads_a_file_without_a_cluster() {
+    let host = Host::new();
+    let line = "--endpoint unix:absent.sock policy who db --file p.yaml";
+    assert!(host.fails(line, 3).contains("p.yaml does not exist"));
+    fs::write(host.path().join("p.yaml"), "default: maybe\n").expect("written");
+    assert!(host.fails(line, 2).contains("p.yaml"));
+
+    fs::write(host.path().join("p.yaml"), policy_that_admits("shop")).expect("written");
+    let output = host.run(line);
+    let (rows, notes) = (text(&output.stdout), text(&output.stderr));
+    assert!(output.status.success(), "{notes}");
+    assert!(rows.contains("workload:shop") && rows.contains("line 5"), "{rows}");
+    assert!(notes.contains("protocols are unknown") && !notes.contains("no node provides"), "{notes}");
+}
+
 #[test]
 fn a_saved_file_is_applied_until_somebody_edits_the_cluster() {
     let mut host = Host::coordinator();

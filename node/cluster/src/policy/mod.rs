@@ -363,6 +363,13 @@ impl PolicyStore {
         tokio::task::spawn_blocking(read).await.unwrap_or_default()
     }
 
+    /// Whether a version in the history has this `document`.
+    async fn is_in_history(self: &Arc<Self>, document: String) -> bool {
+        let store = self.clone();
+        let search = move || lock(&store.file.history).contains(&document);
+        tokio::task::spawn_blocking(search).await.unwrap_or_default()
+    }
+
     /// Writes `revision` unless the version on disk, `stored`, is at least as new.
     async fn store(
         self: &Arc<Self>,

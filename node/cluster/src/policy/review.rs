@@ -86,7 +86,7 @@ impl PolicyStore {
         if current.is_some_and(|current| current.content.previous_document == text) {
             return true;
         }
-        self.history().await.iter().any(|version| version.document == text)
+        self.is_in_history(text.to_owned()).await
     }
 
     /// Whether this node knows that its cluster has had a policy, and enforces no policy. `closed` says why the node refuses

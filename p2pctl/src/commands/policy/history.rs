@@ -10,12 +10,12 @@ use p2p_client::Connection;
 use p2p_proto::v1::PolicyInfo;
 use p2p_types::unix::{relative, unix_now};
 
-/// Lists the last ten versions of the policy
+/// Lists the last versions of the policy
 ///
-/// Use it to find the version for `policy rollback --to` or `policy get --at`.
+/// Use it to find the version for `policy rollback --to`, `policy get --at` or `policy who --at`.
 ///
-/// Each coordinator keeps a history of the versions that it has received. If necessary, p2pctl finds a
-/// coordinator automatically.
+/// Each coordinator keeps the last 100 versions that it has received. If they exceed 3 MiB in total, it keeps
+/// fewer, but at least ten. If necessary, p2pctl finds a coordinator automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -47,12 +47,8 @@ impl PolicyCommand {
             Self::Allow(args) => args.edit.file.is_some(),
             Self::Disallow(args) => args.edit.file.is_some(),
             Self::Default(args) => args.edit.file.is_some(),
-            Self::Who(_)
-            | Self::Apply(_)
-            | Self::Get(_)
-            | Self::Diff(_)
-            | Self::History(_)
-            | Self::Rollback(_) => false,
+            Self::Who(args) => args.file.is_some(),
+            Self::Apply(_) | Self::Get(_) | Self::Diff(_) | Self::History(_) | Self::Rollback(_) => false,
         }
     }
 }

@@ -4,10 +4,11 @@
 //! rows. An `Admission` says that a caller may call a part, by which rule or default, and through which nodes.
 
 use super::{
-    edit::{draft_of, warn},
-    methods,
+    edit::{draft_of, refused_edit, warn},
+    history, methods,
 };
 use crate::{
+    commands::config::file::FileOption,
     error::{Exit, Failure, Outcome},
     output::{Output, table::Table},
     session::Session,
@@ -18,6 +19,7 @@ use p2p_proto::v1::{GetPolicyRequest, ServiceInfo};
 use p2p_types::{NodeId, Protocol, scope::MethodGlob, suggest::nearest};
 use p2pctl_edit::policy::{Admission, Draft, Methods, comma_separated, shell_argument, workload_entry};
 use serde::Serialize;
+use std::path::{Path, PathBuf};
 
 const ANY_NODE: &str = "any node";
 
@@ -26,12 +28,17 @@ const ANY_NODE: &str = "any node";
 /// Use it to review access. Each row shows an allowed caller, where the caller may call from, and the rule
 /// that allows the call. A row for all methods covers every method that has no separate row.
 ///
+/// With --file or --at, the command combines that policy with the services that the cluster has now. With
+/// --file, it also works without a cluster.
+///
 /// The list leaves out the `access` setting in each node's configuration. To include that setting, use
 /// `rpc explain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   p2pctl policy who db.orders
+  p2pctl policy who db.orders --at 12
+  p2pctl policy who --file config/policy.yaml
   p2pctl policy who --workload shop -o json")]
 pub(crate) struct WhoArgs {
     /// Name of the service, SERVICE/METHOD, or a pattern. By default, all services
@@ -40,6 +47,12 @@ pub(crate) struct WhoArgs {
     /// Show only what this workload may call
     #[arg(long, value_name = "NAME")]
     workload: Option<NodeId>,
+    /// Read this file instead of the cluster's current policy
+    #[arg(long)]
+    pub(super) file: Option<PathBuf>,
+    /// Read an earlier version, as shown by `policy history`
+    #[arg(long, value_name = "VERSION", conflicts_with = "file")]
+    at: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -67,9 +80,18 @@ pub(super) fn check_declared(policy: &Policy, name: &str) -> Result<(), Failure>
 
 /// Runs the verb.
 pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) -> Outcome {
-    let connection = session.connect().await?;
-    let draft = draft_of(&session.response(connection.policy(GetPolicyRequest::default())).await?)?;
-    let services = session.response(connection.list_services()).await?;
+    let (draft, services) = if let Some(path) = &args.file {
+        (read_file(path)?, methods::registered(session).await)
+    } else {
+        let connection = session.connect().await?;
+        let info = match args.at {
+            Some(version) => history::version(version, session, output).await?,
+            None => session.response(connection.policy(GetPolicyRequest::default())).await?,
+        };
+        (draft_of(&info)?, Some(session.response(connection.list_services()).await?))
+    };
+    let are_services_known = services.is_some();
+    let services = services.unwrap_or_default();
     if let Some(name) = &args.workload {
         check_declared(draft.policy(), name.as_str())?;
     }
@@ -88,13 +110,28 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
     {
         output.note("The default admits nobody at a listener of this service; a rule must name the caller.");
     }
-    if named.protocol.is_none()
+    if !are_services_known {
+        output.note(
+            "No cluster has listed its services, so their protocols are unknown. The callers that a listener \
+             admits can differ from these rows.",
+        );
+    } else if named.protocol.is_none()
         && let Some(service) = methods::service(&named.glob)
     {
         output.note(&format!("warning: no node provides {service} now"));
     }
     warn(&draft.wide_rule_warnings(&named.glob), output);
     Ok(Exit::Success)
+}
+
+/// The policy in the file at `path`.
+fn read_file(path: &Path) -> Result<Draft, Failure> {
+    // `FileOption` would advise creating a node's configuration.
+    if matches!(path.try_exists(), Ok(false)) {
+        return Err(Failure::not_found(format!("{} does not exist", path.display())));
+    }
+    let file = FileOption { file: path.to_owned() }.read()?;
+    Draft::new(&file.text).map_err(|error| refused_edit(error.context(file.name())))
 }
 
 /// A row for each caller that is admitted to `part`, or only for the `workload`.
