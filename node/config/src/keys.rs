@@ -415,11 +415,12 @@ settings! {
     audit_log: Option<AuditTarget> = "", at start;
 
     /// Where to log each call of a user service that enters the cluster here, as `p2pctl rpc tap` shows it: a
-    /// file, to which JSON lines are appended, or stderr. The file is opened again at each reload, and when it
-    /// is moved away. Empty for no access log.
+    /// file, to which JSON lines are appended, or stderr. Connections and streams are also logged when they open
+    /// and close, at their provider too. The file is opened again at each reload, and when it is moved away.
+    /// Empty for no access log.
     access_log: Option<AuditTarget> = "", at reload;
 
-    /// Whether the access log has only the calls whose status is not OK.
+    /// Whether the access log has only the calls whose status is not OK, and no lines about who is connected.
     access_log_errors_only: bool = "false", at reload;
 
     /// The log level: error, warn, info, debug or trace, or a filter such as info,p2p_node::gossip=debug

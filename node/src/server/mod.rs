@@ -150,6 +150,7 @@ impl Server {
         listeners: listener::BoundListeners,
         parked: resume::handover::ParkedSockets,
     ) {
+        self.stack.insight.log_start(parked.logged_calls());
         resets::count(parked.resets);
         resets::report(parked.expired, "this process has started too late");
         for server in parked.servers {

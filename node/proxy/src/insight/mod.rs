@@ -7,10 +7,12 @@
 //! | `totals` | the metrics by service |
 //! | `unserved` | the calls that have found no instance |
 //! | `records` | the records of single calls, for taps and the access log |
+//! | `logged_call` | the access log's lines about connections and streams, which a provider writes, too |
 //! | `listeners` | the connections and refusals of each listener |
 //! | `recent` | counts of events that the self-diagnosis reports for a while |
 
 mod listeners;
+mod logged_call;
 mod recent;
 mod records;
 mod totals;
@@ -18,6 +20,7 @@ mod tracked_call;
 mod unserved;
 
 pub use listeners::ListenerActivity;
+pub use logged_call::{CallToLog, LoggedCall, Opening};
 pub use recent::RecentCount;
 pub use records::AccessLog;
 pub(crate) use totals::ServiceCollector;

@@ -12,12 +12,12 @@ use p2p_telemetry::{
     lines::{LineCounts, LineWriter},
 };
 use p2p_transport::error::{Fault, Reason};
-use p2p_types::scope::MethodGlob;
+use p2p_types::{lock, scope::MethodGlob};
 use std::{
     cell::LazyCell,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -75,13 +75,23 @@ pub(super) struct Records {
     /// One permit for each tap that may still be opened.
     tap_permits: Arc<Semaphore>,
     lines: LineCounts,
+    /// Whether the access log takes `event` lines. Calls read this, which costs less than loading `readers`.
+    logs_events: AtomicBool,
+    /// The `start` line, until an access log has taken it. The log may be opened long after the start.
+    pending_start: Mutex<Option<String>>,
 }
 
 impl Records {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let lines = LineCounts::default();
         lines.register(metrics, "access_log_lines", "the access log");
-        Self { readers: ArcSwap::default(), tap_permits: Arc::new(Semaphore::new(TAPS_MAX)), lines }
+        Self {
+            readers: ArcSwap::default(),
+            tap_permits: Arc::new(Semaphore::new(TAPS_MAX)),
+            lines,
+            logs_events: AtomicBool::new(false),
+            pending_start: Mutex::default(),
+        }
     }
 
     fn change(&self, change: impl Fn(&mut Readers)) {
@@ -90,6 +100,26 @@ impl Records {
             change(&mut readers);
             readers
         });
+    }
+
+    /// Writes a `line` with an `event` to the access log, unless that takes only errors.
+    pub(super) fn write_event(&self, line: &str) {
+        let readers = self.readers.load();
+        if let Some(log) = &readers.log
+            && !log.errors_only
+        {
+            log.writer.write(line);
+        }
+    }
+
+    /// Writes the `start` line now, or as soon as an access log takes it.
+    pub(super) fn write_start(&self, line: String) {
+        let mut pending_start = lock(&self.pending_start);
+        if self.logs_events.load(Ordering::Relaxed) {
+            self.write_event(&line);
+        } else {
+            *pending_start = Some(line);
+        }
     }
 
     /// Passes the record of a call to the access log and the taps. The record is built only if one of them may want it.
@@ -162,8 +192,20 @@ impl Insight {
 
     /// Replaces the access log.
     pub fn log_to(&self, log: Option<AccessLog>) {
+        let logs_events = log.as_ref().is_some_and(|log| !log.errors_only);
         let log = log.map(Arc::new);
+        let mut pending_start = lock(&self.records.pending_start);
         self.records.change(|readers| readers.log.clone_from(&log));
+        // The start comes first, or a reader would take it for the end of the connections before it.
+        if logs_events && let Some(line) = pending_start.take() {
+            self.records.write_event(&line);
+        }
+        self.records.logs_events.store(logs_events, Ordering::Relaxed);
+    }
+
+    /// Whether the access log has lines for the opening and the end of connections and streams.
+    pub fn logs_connections(&self) -> bool {
+        self.records.logs_events.load(Ordering::Relaxed)
     }
 
     /// Waits until the access log is written, for at most a second.

@@ -20,7 +20,7 @@
 //!
 //! So a service's NOT_FOUND is an error, but also a success. A denied call is an error, and is neither failed nor a success.
 
-use super::Insight;
+use super::{Insight, LoggedCall};
 use crate::{
     stats::{Key, NOWHERE, Table, Window, durations},
     upstream::hang_up,
@@ -42,7 +42,7 @@ use p2p_types::{
     outcome::{CallOutcome, http_error_name},
 };
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::{Duration, Instant, SystemTime},
 };
 use tonic::{Code, body::Body};
@@ -98,6 +98,8 @@ struct CallFacts {
     denial: Option<Box<str>>,
     outcome: Option<CallOutcome>,
     http: Option<Box<HttpFacts>>,
+    /// Set if the access log follows the call as a connection or stream.
+    logged_call: Weak<LoggedCall>,
 }
 
 /// What is known of a request to an HTTP service.
@@ -194,9 +196,15 @@ impl CallFacts {
         self.outcome.unwrap_or(CallOutcome::of_status(code))
     }
 
-    /// Sets `instance` from the header value `name` and the current node. Without a valid name, it is cleared.
+    /// Sets `instance` from the header value `name` and the current node, also in the access log. Without a valid name, it is
+    /// cleared.
     fn set_instance(&mut self, name: Option<&HeaderValue>) {
         let name = name.and_then(|name| name.to_str().ok()?.parse::<InstanceName>().ok());
+        if let Some(logged_call) = self.logged_call.upgrade()
+            && let Some(node) = &self.node
+        {
+            logged_call.record_instance(node, name.as_ref().map_or("", InstanceName::as_str));
+        }
         self.instance = match (&self.node, name) {
             (Some(node), Some(name)) => Some([node.as_str(), name.as_str()].join("/")),
             (None, _) | (_, None) => None,
@@ -212,6 +220,11 @@ impl TrackedCall {
         began: Instant,
     ) -> Self {
         Self { path, streaming, call_id, began, facts: Mutex::default() }
+    }
+
+    /// Tells `logged_call` from now on at which instance the call is.
+    pub(super) fn report_to(&self, logged_call: &Arc<LoggedCall>) {
+        lock(&self.facts).logged_call = Arc::downgrade(logged_call);
     }
 
     /// Records an attempt at `node`. The `instance` is known only if it is at this node.

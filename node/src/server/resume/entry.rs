@@ -77,8 +77,9 @@ impl<'a> Client<'a> {
 
     /// Carries a new connection until it ends, or the next process takes it over.
     pub(in crate::server) async fn serve(mut self, socket: Socket) -> Result<(), ConnectionError> {
+        let offer = Resumable::new(Resume::Offer, None, None);
         // Boxed here and below, so that an open connection does not keep the memory that only its start needs.
-        let accepted = match Box::pin(self.call(Resume::Offer, None, Some(socket.watch_client()))).await {
+        let accepted = match Box::pin(self.call(offer, Some(socket.watch_client()))).await {
             // A node that is about to restart refuses new calls. The next process makes the call instead.
             Err(ConnectionError::Call(status))
                 if status.code() == Code::Unavailable && self.stack.parking.is_leaving_to_restart() =>
@@ -102,6 +103,7 @@ impl<'a> Client<'a> {
             id: None,
             socket,
             expires: Instant::now() + PARK_TIMEOUT,
+            logged_call: None,
             end,
         });
         Ok(())
@@ -138,11 +140,9 @@ impl<'a> Client<'a> {
     /// while there is time to detach the call. A claim gets more of that time, since a claim that is cut off may use up its id.
     async fn call(
         &self,
-        resume: Resume,
-        provider: Option<NodeId>,
+        call: Arc<Resumable>,
         client: Option<ClientWatch>,
     ) -> Result<Box<AcceptedCall>, ConnectionError> {
-        let call = Resumable::new(resume, provider);
         let (end, mut request) = CallerEnd::open(&self.path);
         request.extensions_mut().insert(call.clone());
         if let Some(client) = client {
@@ -159,7 +159,7 @@ impl<'a> Client<'a> {
             () = too_late => return Err(Status::unavailable("this node restarts").into()),
         };
         tcp::check_accepted(response.headers())?;
-        if call.is_claim() && !resume.is_granted(response.headers()) {
+        if call.is_claim() && !call.resume.is_granted(response.headers()) {
             return Err(cannot_resume("its provider runs a release that cannot resume it"));
         }
         Ok(Box::new(AcceptedCall { call, end, response }))
@@ -193,7 +193,9 @@ impl<'a> Client<'a> {
         let Some((id, socket)) = detached else { return Ok(None) };
         let Some(provider) = provider else { return Ok(None) };
         let end = handover::Client::of(&self.connection, provider);
-        Ok(Some(Box::new(ParkedEnd { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end })))
+        let logged_call = accepted.call.logged_call.get().cloned();
+        let expires = Instant::now() + PARK_TIMEOUT;
+        Ok(Some(Box::new(ParkedEnd { id: Some(id), socket, expires, logged_call, end })))
     }
 
     /// Repeats the call that resumes or opens `parked` while its provider is unavailable, until the socket expires. `None` if
@@ -239,8 +241,9 @@ impl<'a> Client<'a> {
                     Some(id) => (Resume::Claim(id, parked.socket.progress()), Some(provider.clone())),
                     None => (Resume::Offer, None),
                 };
+                let call = Resumable::new(resume, target, parked.logged_call.clone());
                 // A claim that was cut off may have used up the id, and is then refused.
-                match self.call(resume, target, None).await {
+                match self.call(call, None).await {
                     Err(ConnectionError::Call(status)) if status.code() == Code::Unavailable => {
                         reason = status.message().to_owned()
                     }

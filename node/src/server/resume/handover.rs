@@ -9,7 +9,7 @@ use super::{PARK_TIMEOUT, resets};
 use crate::server::stop::fdstore;
 use p2p_auth::Connection;
 use p2p_config::Listener;
-use p2p_proxy::upstream::TcpInstance;
+use p2p_proxy::{insight::LoggedCall, upstream::TcpInstance};
 use p2p_transport::{
     pump::{Position, Progress},
     tcp::{ParkId, Parked},
@@ -29,6 +29,7 @@ use std::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::net::UnixStream,
     },
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -45,6 +46,8 @@ pub(crate) struct ParkedEnd<E> {
     pub(super) id: Option<ParkId>,
     pub(super) socket: Parked,
     pub(super) expires: Instant,
+    /// Keeps the connection open in the access log.
+    pub(super) logged_call: Option<Arc<LoggedCall>>,
     pub(in crate::server) end: E,
 }
 
@@ -109,6 +112,20 @@ pub(crate) struct ParkedSockets {
     pub(in crate::server) expired: usize,
 }
 
+impl ParkedSockets {
+    /// The connections in the access log of the first `count` sockets, in the order in which they are stored.
+    fn first_logged_calls(&self, count: usize) -> impl Iterator<Item = &Arc<LoggedCall>> {
+        let of_clients = self.clients.iter().map(|client| client.logged_call.as_ref());
+        let of_servers = self.servers.iter().map(|server| server.logged_call.as_ref());
+        of_clients.chain(of_servers).take(count).flatten()
+    }
+
+    /// The connections that are open in the access log.
+    pub(in crate::server) fn logged_calls(&self) -> impl Iterator<Item = &Arc<LoggedCall>> {
+        self.first_logged_calls(self.clients.len() + self.servers.len())
+    }
+}
+
 /// The stored description of a socket. Fields may be added, but no field may change.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
@@ -150,6 +167,9 @@ struct Record {
     resets: u64,
     #[prost(string, optional, tag = "17")]
     bridge: Option<String>,
+    /// The connection in the access log; empty if it is not logged.
+    #[prost(string, tag = "18")]
+    logged_call: String,
 }
 
 #[derive(Debug, PartialEq)]
@@ -159,7 +179,7 @@ enum End {
 }
 
 impl Record {
-    fn of<E>(ParkedEnd { id, socket, expires, .. }: &ParkedEnd<E>, end: End) -> Self {
+    fn of<E>(ParkedEnd { id, socket, expires, logged_call, .. }: &ParkedEnd<E>, end: End) -> Self {
         let Progress { sent, received } = socket.progress();
         let left = expires.saturating_duration_since(Instant::now());
         Self {
@@ -170,6 +190,7 @@ impl Record {
             has_received_end: received.has_ended,
             tail: socket.tail().to_vec(),
             expires_unix_ms: unix_ms() + u64::try_from(left.as_millis()).unwrap_or_default(),
+            logged_call: logged_call.as_deref().map(LoggedCall::to_stored).unwrap_or_default(),
             ..Self::of_end(end)
         }
     }
@@ -224,6 +245,7 @@ impl Record {
             id: if self.id.is_empty() { None } else { Some(ParkId(self.id.try_into().ok()?)) },
             socket: Parked::new(socket, progress, self.tail.into()),
             expires: Instant::now() + left,
+            logged_call: LoggedCall::inherit(&self.logged_call),
             end,
         })
     }
@@ -255,7 +277,13 @@ pub(super) fn store(sockets: &ParkedSockets) {
     if count == 0 && sockets.resets == 0 {
         return;
     }
-    match pack(sockets).and_then(|(pair, packed)| fdstore::store_parked(&pair).map(|()| packed)) {
+    let stored = pack(sockets).and_then(|(pair, packed)| fdstore::store_parked(&pair).map(|()| packed));
+    if let Ok(packed) = &stored {
+        for logged_call in sockets.first_logged_calls(*packed) {
+            logged_call.hand_over();
+        }
+    }
+    match stored {
         Ok(packed) if packed == count => tracing::info!(count, "TCP connections wait for the next process"),
         Ok(packed) => resets::report(count - packed, "they do not fit into the store"),
         Err(error) => resets::report(count, &format!("they cannot be stored: {error}")),
@@ -410,6 +438,7 @@ mod tests {
             id: (number != 7).then_some(ParkId([number as u8; 16])),
             socket,
             expires: Instant::now() + PARK_TIMEOUT,
+            logged_call: None,
             end,
         }
     }

@@ -33,6 +33,7 @@ use http::{Request, Response};
 use p2p_auth::Caller;
 use p2p_gossip::engine::MemberView;
 use p2p_proxy::{
+    insight::LoggedCall,
     limit::Limits,
     registry::{Method, Registry},
     router::{RouteSettings, Router},
@@ -76,14 +77,32 @@ pub(super) struct Resumable {
     resume: Resume,
     /// Where an entry node sends its claim.
     provider: Option<NodeId>,
+    /// The client's parked connection in the access log, if this node makes the claim.
+    parked_in_log: Option<Arc<LoggedCall>>,
     /// Set when the provider accepts the call: this node's end, or `None` if it cannot detach. A node that has both ends stores
     /// the client's end.
     end: SetOnce<Option<Detachable>>,
+    /// The call in the access log, if that follows it.
+    logged_call: OnceLock<Arc<LoggedCall>>,
 }
 
 impl Resumable {
-    fn new(resume: Resume, provider: Option<NodeId>) -> Arc<Self> {
-        Arc::new(Self { resume, provider, end: SetOnce::new() })
+    fn new(resume: Resume, provider: Option<NodeId>, parked_in_log: Option<Arc<LoggedCall>>) -> Arc<Self> {
+        Arc::new(Self { resume, provider, parked_in_log, end: SetOnce::new(), logged_call: OnceLock::new() })
+    }
+
+    /// Keeps `logged_call`, so that the connection stays open in the access log while it is parked.
+    pub(super) fn log_as(&self, logged_call: &Arc<LoggedCall>) {
+        self.logged_call.get_or_init(|| logged_call.clone());
+    }
+
+    /// Makes the access log go on with the parked connection `previous`, if `response` resumes it.
+    fn resume_in_log(&self, previous: Option<&LoggedCall>, response: &Response<Body>) {
+        if let Some(logged_call) = self.logged_call.get()
+            && let Some(previous) = previous
+        {
+            logged_call.resume(previous, response);
+        }
     }
 
     /// Whether the call resumes a parked connection, instead of opening a new connection.
@@ -206,7 +225,7 @@ impl Parking {
             return Some(own);
         }
         let resume = Resume::take(request.headers_mut())?;
-        if caller.forwarded_by.is_some() { Some(Resumable::new(resume, None)) } else { None }
+        if caller.forwarded_by.is_some() { Some(Resumable::new(resume, None, None)) } else { None }
     }
 
     /// Routes `call`, and lets it detach if this node is its provider.
@@ -230,9 +249,10 @@ impl Parking {
             }
             (Resume::Claim(id, progress), None) => {
                 self.router.bind_provider(method, caller, self.registry.node())?;
-                self.claim(id, progress, method, caller, request)?
+                self.claim(call, id, progress, method, caller, request)?
             }
         };
+        call.resume_in_log(call.parked_in_log.as_deref(), &response);
         self.grant(call, caller, &mut response);
         Ok(response)
     }

@@ -12,6 +12,7 @@ use super::{
 use http::{Request, Response};
 use p2p_auth::Caller;
 use p2p_proxy::{
+    insight::LoggedCall,
     limit::Slot,
     registry::Method,
     upstream::{ConnectionGuard, TcpInstance},
@@ -80,7 +81,9 @@ impl Parking {
         let end = response.extensions_mut().remove::<Detachable>();
         let instance = response.extensions_mut().remove::<TcpInstance>();
         let detachable_end = if let (Some(end), Some(instance)) = (end, instance) {
-            self.let_detach(&end, instance, caller);
+            // A connection within this host is logged once, with its client's socket.
+            let logged_call = if caller.forwarded_by.is_some() { call.logged_call.get() } else { None };
+            self.let_detach(&end, instance, caller, logged_call.cloned());
             call.resume.grant(response.headers_mut());
             Some(end)
         } else {
@@ -95,7 +98,13 @@ impl Parking {
 
     /// Lets a server's `end` detach when this node or the entry node restarts, and parks its socket then. A restart waits for
     /// that.
-    fn let_detach(self: &Arc<Self>, end: &Detachable, instance: TcpInstance, caller: &Caller) {
+    fn let_detach(
+        self: &Arc<Self>,
+        end: &Detachable,
+        instance: TcpInstance,
+        caller: &Caller,
+        logged_call: Option<Arc<LoggedCall>>,
+    ) {
         end.on_overflow(resets::report_overflow);
         let entry = self.entry_of(caller).clone();
         let server = Server { entry: entry.clone(), caller: caller.name(), instance };
@@ -106,15 +115,25 @@ impl Parking {
         end.park_with(move |socket| {
             // Held until the socket is parked.
             let _delays_restart = delays_restart;
-            parking.park(server, socket)
+            parking.park(server, socket, logged_call)
         });
     }
 
     /// Parks a detached `socket`, and returns the id by which the entry node can claim it.
-    fn park(self: &Arc<Self>, server: Server, socket: Parked) -> Option<ParkId> {
+    fn park(
+        self: &Arc<Self>,
+        server: Server,
+        socket: Parked,
+        logged_call: Option<Arc<LoggedCall>>,
+    ) -> Option<ParkId> {
         let id = ParkId(rand::random());
-        let parked_end =
-            ParkedEnd { id: Some(id), socket, expires: Instant::now() + PARK_TIMEOUT, end: server };
+        let parked_end = ParkedEnd {
+            id: Some(id),
+            socket,
+            expires: Instant::now() + PARK_TIMEOUT,
+            logged_call,
+            end: server,
+        };
         self.store_server(parked_end).then_some(id)
     }
 
@@ -159,6 +178,7 @@ impl Parking {
     /// Joins `request` to the socket that is parked under `id`, if the caller's end has made the same `progress`.
     pub(super) fn claim(
         &self,
+        call: &Resumable,
         id: ParkId,
         progress: Progress,
         method: &Method,
@@ -192,11 +212,13 @@ impl Parking {
                 "the two nodes have counted different bytes of the connection",
             ));
         }
-        self.router.resume_here(
+        let response = self.router.resume_here(
             method,
             &parked_end.end.instance,
             (parked_end.socket, connection_guard),
             request,
-        )
+        )?;
+        call.resume_in_log(parked_end.logged_call.as_deref(), &response);
+        Ok(response)
     }
 }

@@ -10,8 +10,10 @@
 //! | `loopback` | whether a request comes from a program on this host |
 //! | `call` `http_only` | the steps around the router; what only requests to HTTP services need |
 //! | `unlisted` | the refusal or the wait of a call whose method no provider has listed |
+//! | `access_log` | what the access log needs to know of connections and streams |
 //! | `faults` | the metrics of failed requests |
 
+mod access_log;
 mod call;
 mod cancellation;
 mod deadline;
@@ -141,6 +143,8 @@ async fn route(request: Authorized<'_, '_>) -> Result<Response<Body>, Fault> {
     }
     // TCP connections get their bytes counted, and HTTP requests lose their access token.
     call::prepare_for_protocol(exchange, method, &caller)?;
+    // The access log follows connections and streams, at the provider too.
+    access_log::begin(exchange, method, &caller);
     // Resumable TCP connections, Connect and gRPC-Web reach the router through an adapter.
     if let Some(adapter) = call::adapter(exchange) {
         return Box::pin(adapter.call(exchange, method, &caller, deadline)).await;

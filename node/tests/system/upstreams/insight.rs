@@ -184,7 +184,8 @@ async fn the_access_log_follows_reloads_and_rotation() {
             let text = std::fs::read_to_string(&path).unwrap();
             assert!(!text.contains("secret"));
             let status = |line| serde_json::from_str::<Value>(line).unwrap_or_default()["status"].clone();
-            if Vec::from_iter(text.lines().map(status)) == wanted { Ok(()) } else { Err(text) }
+            let calls = text.lines().filter(|line| !line.contains("\"event\""));
+            if Vec::from_iter(calls.map(status)) == wanted { Ok(()) } else { Err(text) }
         })
         .await;
     };
