@@ -81,6 +81,7 @@ const TABLE: &[(&str, Access)] = &[
     // The handler shows a token only the services in its scope.
     ("grpc.reflection.v1.ServerReflection/*", Access::Proven),
     ("grpc.reflection.v1alpha.ServerReflection/*", Access::Proven),
+    ("p2p.v1.AuthService/ConfirmRevocation", Access::Admin),
     ("p2p.v1.AuthService/IssueToken", Access::Minter),
     ("p2p.v1.AuthService/ListRevocations", Access::Admin),
     ("p2p.v1.AuthService/RevokeToken", Access::Admin),
@@ -152,6 +153,9 @@ const TABLE: &[(&str, Access)] = &[
     ("p2p.v1.SystemService/GetMetrics", Access::Member),
     ("p2p.v1.SystemService/Reload", Access::Admin),
     ("p2p.v1.TokenExchangeService/ExchangeToken", Access::Public),
+    // The handler admits coordinators only.
+    ("p2p.v1.TokenRecordService/ListNodeTokens", Access::Node),
+    ("p2p.v1.TokenRecordService/ListTokens", Access::Admin),
     ("p2p.v1.TrustService/ForgetNode", Access::Admin),
     ("p2p.v1.TrustService/GetNewestCertificate", Access::Node),
     ("p2p.v1.TrustService/KeepBans", Access::Admin),

@@ -91,6 +91,23 @@ impl Journal {
         Ok((journal, replay))
     }
 
+    /// Atomically replaces the journal `name` in `directory` by a journal of `records`, and opens that. An earlier handle of the
+    /// journal must not be used afterwards, even if this fails.
+    ///
+    /// # Errors
+    ///
+    /// [`PersistError::Write`] if writing fails, [`PersistError::TooLarge`] above the limits.
+    pub fn create<'a>(
+        directory: &StateDirectory,
+        name: &Path,
+        records: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Result<Self, PersistError> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(encode(&directory.path().join(name), MAGIC.len() as u64, records)?);
+        directory.replace(name, &bytes)?;
+        Self::open(directory, name).map(|(journal, _)| journal)
+    }
+
     /// Appends records, which are on disk when this returns. Either all are stored, or none.
     ///
     /// # Errors
@@ -103,20 +120,9 @@ impl Journal {
 
     /// [`Self::append`] without the metrics.
     fn write_records<'a>(&mut self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<(), PersistError> {
-        let mut bytes = Vec::new();
-        for record in records {
-            if record.len() > MAX_RECORD_LEN {
-                return Err(self.too_large(record.len() as u64, MAX_RECORD_LEN as u64));
-            }
-            let length = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
-            bytes.extend_from_slice(&length);
-            bytes.extend_from_slice(&checksum(&length, record));
-            bytes.extend_from_slice(record);
-        }
-        let len = self.len.max(MAGIC.len() as u64) + bytes.len() as u64;
-        if len > MAX_JOURNAL_LEN {
-            return Err(self.too_large(len, MAX_JOURNAL_LEN));
-        }
+        let offset = self.len.max(MAGIC.len() as u64);
+        let bytes = encode(&self.path, offset, records)?;
+        let len = offset + bytes.len() as u64;
         // Remains of a failed write must not precede the new records.
         let written = self.repair().and_then(|()| {
             self.torn = true;
@@ -169,10 +175,30 @@ impl Journal {
         self.torn = false;
         Ok(())
     }
+}
 
-    fn too_large(&self, len: u64, limit: u64) -> PersistError {
-        PersistError::TooLarge { path: self.path.clone(), len, limit }
+/// The bytes of `records`, to be written at `offset` of the journal at `path`. Fails above the limits.
+fn encode<'a>(
+    path: &Path,
+    offset: u64,
+    records: impl IntoIterator<Item = &'a [u8]>,
+) -> Result<Vec<u8>, PersistError> {
+    let too_large = |len, limit| PersistError::TooLarge { path: path.to_owned(), len, limit };
+    let mut bytes = Vec::new();
+    for record in records {
+        if record.len() > MAX_RECORD_LEN {
+            return Err(too_large(record.len() as u64, MAX_RECORD_LEN as u64));
+        }
+        let length = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
+        bytes.extend_from_slice(&length);
+        bytes.extend_from_slice(&checksum(&length, record));
+        bytes.extend_from_slice(record);
     }
+    let len = offset + bytes.len() as u64;
+    if len > MAX_JOURNAL_LEN {
+        return Err(too_large(len, MAX_JOURNAL_LEN));
+    }
+    Ok(bytes)
 }
 
 fn checksum(length: &[u8], payload: &[u8]) -> [u8; 8] {

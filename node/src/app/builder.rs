@@ -136,7 +136,7 @@ impl NodeBuilder {
 
         // 2. Build the parts. A worker of a cluster cannot tell yet which services exist, so `restore` makes it refuse unknown
         //    services with UNAVAILABLE instead of UNIMPLEMENTED until it has met another node.
-        let data_plane = starting.build_data_plane(&ports, &state.known_signers).await;
+        let data_plane = starting.build_data_plane(&ports, &state.known_signers, state.records).await;
         let membership = starting
             .start_gossip(
                 &data_plane,

@@ -23,6 +23,7 @@ use crate::{
         services::DeployLeases,
         session::Sessions,
         system::System,
+        token_records::TokenRecords,
         trust::Trust,
         tunnel_end::TunnelEnd,
         upstream::{self, ServerConnections},
@@ -44,7 +45,8 @@ use p2p_proto::{
         registry_service_server::RegistryServiceServer, relay_service_server::RelayServiceServer,
         rpc_service_server::RpcServiceServer, session_service_server::SessionServiceServer,
         system_service_server::SystemServiceServer,
-        token_exchange_service_server::TokenExchangeServiceServer, trust_service_server::TrustServiceServer,
+        token_exchange_service_server::TokenExchangeServiceServer,
+        token_record_service_server::TokenRecordServiceServer, trust_service_server::TrustServiceServer,
         tunnel_end_service_server::TunnelEndServiceServer, upstream_service_server::UpstreamServiceServer,
     },
 };
@@ -56,7 +58,7 @@ use tonic_reflection::pb::{v1, v1alpha};
 /// Maximum size of a request to EnrollmentService, in bytes: a signing request or a grant, with names.
 const MAX_ENROLMENT_BYTES: usize = 64 * 1024;
 
-/// Maximum size of a request to AuthService or TokenExchangeService, in bytes: a token or a scope.
+/// Maximum size of a request to AuthService or another service for tokens, in bytes: a token or a scope.
 const MAX_AUTH_BYTES: usize = 32 * 1024;
 
 /// Maximum size of a request to Health, in bytes. Anybody may send one, and a small one could inflate to megabytes.
@@ -151,6 +153,8 @@ fn for_clients(
     let auth = AuthServiceServer::new(access_tokens(parts)).max_decoding_message_size(MAX_AUTH_BYTES);
     let exchange = TokenExchange::new(access_tokens(parts), parts.limits.clone(), parts.running.clone());
     let exchange = TokenExchangeServiceServer::new(exchange).max_decoding_message_size(MAX_AUTH_BYTES);
+    let records = TokenRecords { local: parts.local.clone(), auth: parts.auth.clone() };
+    let records = TokenRecordServiceServer::new(records).max_decoding_message_size(MAX_AUTH_BYTES);
     let enrollment =
         EnrollmentServiceServer::new(enrollment(parts)).max_decoding_message_size(MAX_ENROLMENT_BYTES);
     let join_tokens = JoinTokenServiceServer::new(JoinTokens { enrolment: parts.enrolment.clone() })
@@ -165,6 +169,7 @@ fn for_clients(
         LocalService::new(decompressing!(insight), own_schema.clone())?,
         LocalService::new(decompressing!(auth), own_schema.clone())?,
         LocalService::new(decompressing!(exchange), own_schema.clone())?,
+        LocalService::new(decompressing!(records), own_schema.clone())?,
         LocalService::new(decompressing!(enrollment), own_schema.clone())?,
         LocalService::new(decompressing!(join_tokens), own_schema.clone())?,
         LocalService::new(decompressing!(system), own_schema.clone())?,
@@ -295,6 +300,7 @@ mod tests {
             "Rpc",
             "System",
             "TokenExchange",
+            "TokenRecord",
         ] {
             let name = format!("p2p.v1.{service}Service").parse().expect("a name");
             for method in own_schema.methods(&name).expect("its methods") {

@@ -28,6 +28,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use p2p_auth::{
     Auth, PolicyState,
     audit::Audit,
+    records::RecordStore,
     revocation::{RevocationWriter, Revocations, StoredRevocations, WriterEnd},
     token::{AccessToken, Issuer, Signers, TokenRefusal, Verifier, signers::Chain},
 };
@@ -245,6 +246,7 @@ impl StartingNode {
         &self,
         Ports { threads, .. }: &Ports,
         known_signers: &[Chain],
+        records: Option<Arc<RecordStore>>,
     ) -> DataPlane {
         let Self { config, identity, id, cluster, revocations, pool, metrics, .. } = self;
         // With call threads, this runtime's connections carry only gossip, so peers can keep them off their own call threads.
@@ -258,7 +260,8 @@ impl StartingNode {
         let check_revoked = move |token: &AccessToken| revocation_refusal(token, &revoked);
         let verifier = Arc::new(Verifier::new(Signers::default(), Box::new(check_revoked), metrics));
         verifier.signers().restore(known_signers, &identity.current().trust(), UnixTime::now());
-        let auth = Arc::new(Auth::new(verifier, revocations.clone(), metrics).of_cluster(cluster));
+        let auth = Auth::new(verifier, revocations.clone(), metrics).of_cluster(cluster);
+        let auth = Arc::new(auth.with_records(records));
         let insight = Arc::new(Insight::new(id.name.clone(), metrics));
         let tracer = Tracer::start(trace::Settings::from_environment(), id, metrics).await;
         let router = Router::new(

@@ -2,6 +2,7 @@
 
 use super::{error::StartError, taken_ports::TakenPorts};
 use p2p_auth::{
+    records::RecordStore,
     revocation::{RevocationWriter, StoredRevocations},
     token::{SignerFile, signers::Chain},
 };
@@ -13,6 +14,8 @@ use p2p_config::{Config, SeedAddress};
 use p2p_identity::{AnchorsFile, IdentityFiles, start_mark};
 use p2p_persist::{GossipFile, PersistError, StateDirectory, WriteMetrics};
 use p2p_proxy::{registry::KnownServices, upstream::ServiceFile};
+use p2p_types::unix::unix_now;
+use std::sync::Arc;
 
 /// The state that start-up reads, and the files that store it.
 pub(super) struct StoredState {
@@ -20,6 +23,8 @@ pub(super) struct StoredState {
     pub(super) tokens: TokenStore,
     pub(super) revocation_writer: RevocationWriter,
     pub(super) stored_revocations: StoredRevocations,
+    /// Only a coordinator has records.
+    pub(super) records: Option<Arc<RecordStore>>,
     pub(super) signers: SignerFile,
     pub(super) known_signers: Vec<Chain>,
     pub(super) anchors: AnchorsFile,
@@ -48,6 +53,8 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
     check_owner(config)?;
     let (revocation_writer, stored_revocations) =
         RevocationWriter::open(&directory, &config.jwt_blacklist_file, has_run)?;
+    let records =
+        if config.coordinator_mode { Some(RecordStore::load(&directory, unix_now())) } else { None };
     let anchors = AnchorsFile::load(&directory)?;
     let rotation = RotationFile::load(&directory)?;
     let services = ServiceFile::load(&directory, &config.service_state_file)?;
@@ -56,6 +63,7 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
         tokens,
         revocation_writer,
         stored_revocations,
+        records,
         signers,
         known_signers,
         anchors,

@@ -5,9 +5,10 @@
 //! |---|---|---|
 //! | [`cluster`] | members, services and calls | nodes, for status, the web UI and alerts |
 //! | [`node`] | one node and its host | that node |
-//! | [`expiry`] [`join_tokens`] [`leases`] | certificates, tokens and leases that expire soon | `p2pctl doctor` |
+//! | [`expiry`] [`access_tokens`] [`join_tokens`] [`leases`] | certificates, tokens and leases that expire soon | `p2pctl doctor` |
 //! | [`open_policy`] [`versions`] | what the policy leaves open; mixed releases | `p2pctl doctor` |
 
+pub mod access_tokens;
 pub mod cluster;
 pub mod expiry;
 pub mod join_tokens;

@@ -8,7 +8,7 @@ use crate::local_node::LocalNode;
 use p2p_auth::{
     Auth, Caller, not_coordinator,
     token::{
-        AccessToken, Delegation, IssueError, Issuer, MAX_MINTERS, NewAccessToken,
+        AccessToken, Delegation, IssueError, Issuer, MAX_MINTERS, NewAccessToken, admin_minter,
         issuer::{DEFAULT_TTL, IssuedToken},
     },
 };
@@ -16,7 +16,7 @@ use p2p_identity::UnixTime;
 use p2p_proto::{
     Timestamp,
     v1::{
-        AccessTokenInfo, IssueTokenRequest, IssueTokenResponse, ListRevocationsRequest,
+        AccessTokenInfo, ConfirmRevocationRequest, ConfirmRevocationResponse, IssueTokenRequest, IssueTokenResponse, ListRevocationsRequest,
         ListRevocationsResponse, RevokeTokenRequest, RevokeTokenResponse, VerifyTokenRequest,
         VerifyTokenResponse, auth_service_server::AuthService,
     },
@@ -75,6 +75,14 @@ impl AuthService for AccessTokens {
         revoked.map(Response::new).map_err(|fault| fault.to_status())
     }
 
+    async fn confirm_revocation(
+        &self,
+        request: Request<ConfirmRevocationRequest>,
+    ) -> Result<Response<ConfirmRevocationResponse>, Status> {
+        let confirmed = revoke::confirm(&self.local, request.into_inner()).await;
+        confirmed.map(Response::new).map_err(|fault| fault.to_status())
+    }
+
     async fn list_revocations(
         &self,
         _request: Request<ListRevocationsRequest>,
@@ -102,6 +110,8 @@ impl AccessTokens {
         new.scope.check_rights().map_err(|error| invalid("scope", error))?;
         if let Some(minter_token) = caller.token() {
             limit_to_minter(minter_token, &mut new, now)?;
+        } else {
+            self.name_admin(caller, &mut new)?;
         }
         let may_issue = message.may_issue.iter().map(|glob| glob.parse()).collect::<Result<_, _>>();
         let may_issue = may_issue.map_err(|error| invalid("may_issue", error))?;
@@ -110,7 +120,27 @@ impl AccessTokens {
         self.sign(&new, delegation, &caller.proven().to_string(), now).await
     }
 
-    /// Signs the token `new`, and logs that it was issued at the request of `actor`.
+    /// Makes the admin who calls the minter of `new`, so that `new` is revoked with that admin. Root at the socket has no
+    /// certificate, and cannot be revoked.
+    fn name_admin(&self, caller: &Caller, new: &mut NewAccessToken) -> Result<(), Fault> {
+        let Some(certificate) = caller.connection.certificate() else { return Ok(()) };
+        if !caller.proven().is_admin() {
+            return Ok(());
+        }
+        let admin = &certificate.spiffe.name;
+        let certified_at = certificate.held_since.as_secs();
+        // Any coordinator can sign such a revocation, also one that may not revoke the certificate itself.
+        if self.local.revocations.has_revoked_tokens_of(admin, certified_at) {
+            let message = format!(
+                "all tokens of admin {admin} are revoked, as a new one would be; use another admin's certificate"
+            );
+            return Err(Fault::new(Reason::Precondition, message));
+        }
+        new.minters.push(admin_minter(admin, certified_at, self.local.id.clone()));
+        Ok(())
+    }
+
+    /// Signs the token `new`, and logs and records that it was issued at the request of `actor`.
     pub(super) async fn sign(
         &self,
         new: &NewAccessToken,
@@ -118,7 +148,7 @@ impl AccessTokens {
         actor: &str,
         now: UnixTime,
     ) -> Result<IssueTokenResponse, Fault> {
-        let may_issue = delegation.may_issue.iter().map(ToString::to_string).collect();
+        let may_issue: Vec<String> = delegation.may_issue.iter().map(ToString::to_string).collect();
         let issuer = self.issuer.clone();
         let requested = new.clone();
         let signed = tokio::task::spawn_blocking(move || issuer.issue(&requested, &delegation, now)).await;
@@ -128,6 +158,10 @@ impl AccessTokens {
             token.id = issued.jti, subject = %new.subject, scope = %new.scope, by = %actor,
             expires_at = issued.expires_at, "access token issued"
         );
+        if let Some(records) = self.auth.records() {
+            let record = p2p_auth::records::token_record(new, &issued, may_issue.clone(), actor);
+            records.add_token(record, now.as_secs().cast_signed()).await;
+        }
         Ok(IssueTokenResponse { token, info: Some(issued_info(new, issued, may_issue)) })
     }
 
@@ -193,7 +227,7 @@ fn limit_to_minter(minter_token: &AccessToken, new: &mut NewAccessToken, now: Un
     if new.minters.len() > MAX_MINTERS {
         return Err(Fault::new(
             Reason::Denied,
-            format!("this token was issued through a chain of {MAX_MINTERS} others, so it cannot issue more"),
+            format!("this token has a chain of {MAX_MINTERS} issuers, so it cannot issue more"),
         ));
     }
     Ok(())

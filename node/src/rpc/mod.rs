@@ -24,6 +24,7 @@
 //! | `p2p.v1.EnrollmentService` | admins; nodes: Renew; anybody with a join token or an old key: Enroll, Recover | `enrollment` |
 //! | `p2p.v1.AuthService` | admins, and tokens that name IssueToken; anybody: VerifyToken | `auth` |
 //! | `p2p.v1.TokenExchangeService` | the bearer of an ID token | `exchange` |
+//! | `p2p.v1.TokenRecordService` | admins: ListTokens; coordinators: ListNodeTokens | `token_records` |
 //! | `p2p.v1.PolicyService` | nodes, admins; admins: ApplyPolicy, CheckPolicy; nodes: AwaitPolicy, ExplainForwarded, FindUsers | `policy` |
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens and workloads: what they may call | `reflection` |
@@ -55,6 +56,7 @@ pub(crate) mod services;
 pub(crate) mod session;
 mod settings;
 pub(crate) mod system;
+pub(crate) mod token_records;
 pub(crate) mod trust;
 pub(crate) mod tunnel_end;
 pub(crate) mod upstream;

@@ -5,6 +5,7 @@ mod joining;
 mod node;
 mod policy;
 mod services;
+mod tokens;
 
 pub use insight::Tap;
 
@@ -16,11 +17,11 @@ use crate::{
 };
 use http::HeaderValue;
 use p2p_proto::v1::{
-    BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, EventsRequest,
+    BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, ConfirmRevocationRequest, ConfirmRevocationResponse, EventsRequest,
     EventsResponse, EvictRequest, EvictResponse, ExchangeTokenRequest, ForgetNodeRequest, ForgetNodeResponse,
     GetDescriptorsRequest, GetStatusRequest, IssueTokenRequest, IssueTokenResponse, KeepBansRequest,
     KeepBansResponse, ListMethodsRequest, ListNodesRequest, ListRevocationsRequest, ListRevocationsResponse,
-    MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevocationInfo, RevokeAdminRequest,
+    MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevokeTokenResponse, RevokeAdminRequest,
     RevokeAdminResponse, RevokeTokenRequest, RotateCaRequest, RotateCaStatus, VerifyTokenRequest,
     VerifyTokenResponse, WhyRequest, WhyResponse, auth_service_client::AuthServiceClient,
     call_request::Payload, cluster_service_client::ClusterServiceClient,
@@ -270,10 +271,20 @@ impl Connection {
     }
 
     /// Revokes access tokens, at the connected coordinator.
-    pub async fn revoke_token(&self, request: RevokeTokenRequest) -> Result<RevocationInfo, CallError> {
+    pub async fn revoke_token(&self, request: RevokeTokenRequest) -> Result<RevokeTokenResponse, CallError> {
         let mut client = AuthServiceClient::new(self.channel());
         let response = client.revoke_token(self.request(request)).await;
-        self.message_of(response).await.map(|response| response.revocation.unwrap_or_default())
+        self.message_of(response).await
+    }
+
+    /// Waits until the live members enforce what the connected coordinator has `revoked`.
+    pub async fn confirm_revocation(
+        &self,
+        revoked: &RevokeTokenResponse,
+    ) -> Result<ConfirmRevocationResponse, CallError> {
+        let request = ConfirmRevocationRequest { signed: revoked.signed.clone() };
+        let response = AuthServiceClient::new(self.channel()).confirm_revocation(self.request(request)).await;
+        self.message_of(response).await
     }
 
     /// The revocations that the connected node enforces.
@@ -312,9 +323,13 @@ impl Connection {
         self.message_of(response).await
     }
 
-    /// Voids the certificates issued to an admin until now, at the connected coordinator.
-    pub async fn revoke_admin(&self, name: &str) -> Result<RevokeAdminResponse, CallError> {
-        let request = RevokeAdminRequest { name: name.to_owned() };
+    /// Voids the certificates issued to an admin until now, at the connected coordinator; with `revoke_tokens`, their tokens too.
+    pub async fn revoke_admin(
+        &self,
+        name: &str,
+        revoke_tokens: bool,
+    ) -> Result<RevokeAdminResponse, CallError> {
+        let request = RevokeAdminRequest { name: name.to_owned(), revoke_tokens };
         let response = TrustServiceClient::new(self.channel()).revoke_admin(self.request(request)).await;
         self.message_of(response).await
     }

@@ -2,14 +2,20 @@
 
 use super::DoctorArgs;
 use crate::{
-    commands::services::stats,
+    commands::{
+        services::stats,
+        token::records::{self, Records},
+    },
+    error::Failure,
     output::{Output, printable, progress::with_progress},
     session::Session,
 };
 use futures_util::{StreamExt as _, stream};
 use p2p_client::{CallError, Connection, ErrorKind};
 use p2p_config::policy::providers;
-use p2p_node::diagnose::{cluster::FINDINGS_MAX, expiry, join_tokens, leases, open_policy, versions};
+use p2p_node::diagnose::{
+    access_tokens, cluster::FINDINGS_MAX, expiry, join_tokens, leases, open_policy, versions,
+};
 use p2p_policy::DefaultAccess;
 use p2p_proto::v1::{Finding, GetPolicyRequest, NodeInfo, ServiceState, Stats};
 use p2pctl_edit::policy::Draft;
@@ -22,7 +28,7 @@ const SERVICES_MAX: usize = 20;
 /// The default of `--expires-within` for nodes: only expired certificates, because each node itself reports a late renewal.
 const NODE_EXPIRY_NOTICE: Duration = Duration::ZERO;
 
-/// The findings that need only the `entry` node: on calls, leases, certificates, join tokens, versions and the policy.
+/// The findings that need only the `entry` node: on calls, leases, certificates, tokens, versions and the policy.
 pub(super) async fn findings(
     args: &DoctorArgs,
     entry: &Connection,
@@ -55,13 +61,17 @@ pub(super) async fn findings(
         Err(error) => output.note(&format!("Leases were not examined: {error}")),
     }
     findings.extend(expiry::of_nodes(nodes, args.expires_within.unwrap_or(NODE_EXPIRY_NOTICE), now));
-    // No access token may list join tokens, and each attempt would be a denial in the audit log.
+    // No access token may list tokens, and each attempt would be a denial in the audit log.
     if let Some(within) = args.expires_within
         && session.global().token.is_none()
     {
         match with_progress("asking for join tokens", expiring_join_tokens(entry, within, now)).await {
             Ok(expiring) => findings.extend(expiring),
             Err(error) => output.note(&format!("Join tokens were not examined: {error}")),
+        }
+        match expiring_access_tokens(entry, within, session, output, now).await {
+            Ok(expiring) => findings.extend(expiring),
+            Err(failure) => output.note(&format!("Access tokens were not examined: {}", failure.message)),
         }
     }
     findings.extend(versions::too_old(nodes));
@@ -125,6 +135,39 @@ async fn expiring_join_tokens(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Reports the subjects whose last access token expires within the given time. Finds nothing unless the caller is an admin.
+async fn expiring_access_tokens(
+    entry: &Connection,
+    within: Duration,
+    session: &Session<'_>,
+    output: &Output,
+    now: i64,
+) -> Result<Vec<Finding>, Failure> {
+    let lists = match with_progress("asking for access tokens", entry.list_tokens()).await {
+        Ok(lists) => lists,
+        Err(error) if error.kind() == ErrorKind::Denied => return Ok(Vec::new()),
+        // `entry` is no coordinator. Only a certificate gives rights at the coordinators that it names.
+        Err(error) if error.detail("coordinators").is_some() => {
+            if session.global().cert.is_none() {
+                return Ok(Vec::new());
+            }
+            records::fetch_lists(session, output).await?
+        }
+        Err(error) => return Err(session.call_failure(&error)),
+    };
+    for gap in records::describe_gaps(&lists) {
+        output.note(&printable(&format!("Not all access tokens were examined. {gap}")));
+    }
+    let mut findings = access_tokens::expiring(&Records::merge(lists).tokens, within, now);
+    if findings.len() > FINDINGS_MAX {
+        findings.truncate(FINDINGS_MAX);
+        output.note(&format!(
+            "This report has only the {FINDINGS_MAX} access tokens that expire first. `p2pctl token list` shows all."
+        ));
+    }
+    Ok(findings)
 }
 
 /// Reports where the policy of `entry` is too open: wide rules, and services that any node may provide.

@@ -64,8 +64,9 @@ pub(crate) struct DoctorArgs {
     /// default, a certificate file is reported in the last third of its lifetime, at most 30d before expiry.
     /// A node's certificate is reported by default only if the renewal is late. Tokens are reported only
     /// with this option, and an access token that was issued for a week or less only in the last third of its
-    /// lifetime. An admin who is connected to a coordinator also sees that coordinator's join tokens, if they
-    /// were issued for more than a week, have uses left, and have no successor
+    /// lifetime. An admin also sees each valid access token whose subject has no later one. An admin who is
+    /// connected to a coordinator sees that coordinator's join tokens, too, if they were issued for more than
+    /// a week, have uses left, and have no successor
     #[arg(long, value_name = "TIME", value_parser = parse_within)]
     expires_within: Option<Duration>,
 }
