@@ -1,6 +1,7 @@
 """`p2pctl token list` shows the tokens of all coordinators, and names a coordinator whose tokens are missing."""
 
 import json
+import signal
 
 import pytest
 
@@ -36,7 +37,7 @@ def test_the_list_covers_all_coordinators_and_names_one_that_is_down(new_cluster
     assert [item["subject"] for item in findings if item["check"] == "token_expiry"] == ["token of dana"]
 
     # The restarted coordinator has never seen the other one as a member.
-    second.kill()
-    first.kill()
+    second.stop(signal.SIGKILL)
+    first.stop(signal.SIGKILL)
     mesh.start_again("c1")
     assert listed() == (6, {"dana": "valid"}, ["c2"])
