@@ -1,6 +1,7 @@
 """What root can do at a coordinator that has lost its state, and what does not count as a loss."""
 
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -32,6 +33,26 @@ def test_root_uses_the_socket_while_admin_certificates_wait(hosts: Callable[...,
     first.await_output("node", "another node has sent all revocations")
     listed = first.attempt("p2pctl cluster nodes")
     assert listed.returncode == 0 and "node.sock" not in listed.stderr
+
+
+@pytest.mark.namespaces
+def test_a_new_member_does_not_end_the_wait(add_host: Callable[..., Host]) -> None:
+    first = add_host("c")
+    old = add_host("old", first)
+    for host in old, first:
+        host.stop("node")
+    first.run(f"find {DISK['state']} -mindepth 1 -delete")
+    first.start_node()
+
+    new = add_host("new", first)
+    for _ in "at its first start", "after a restart":
+        # Nothing signals a comparison that has ended no wait.
+        time.sleep(3)
+        assert first.metrics()["p2p_revocations_incomplete"] == 1
+        new.restart_node()
+
+    old.start_node()
+    first.await_output("node", "another node has sent all revocations")
 
 
 def test_a_new_cluster_in_the_same_folder_loses_the_old_mark(new_cluster: Callable[..., Cluster]) -> None:

@@ -3,6 +3,8 @@
 //!
 //! An *ephemeral* node has joined with a token for a name pattern, and nobody misses it once it has stopped. A *permanent* node
 //! is expected back until it *retires*, which `p2pctl leave` requests.
+//!
+//! One mark lies beside a CA's key instead, and says that the CA was restored from a backup.
 
 use crate::owner;
 use std::{
@@ -18,6 +20,8 @@ const JOINED: [(&str, Option<bool>); 3] =
 const PERMANENT: &str = "joined_permanent";
 /// The mark that makes the node retire at its next stop.
 const RETIRE: &str = "retire";
+/// The extension that the mark of a restored CA adds to the name of the key's file.
+const RESTORED: &str = "restored";
 
 /// Whether its join has made the node ephemeral. `None` if the coordinator did not say.
 pub fn is_ephemeral(directory: &Path) -> Option<bool> {
@@ -71,6 +75,25 @@ pub fn request_retirement(directory: &Path) -> io::Result<()> {
 /// The directory cannot be written.
 pub fn take_retirement(directory: &Path) -> io::Result<bool> {
     remove(&directory.join(RETIRE))
+}
+
+/// Whether the CA with the key file `ca_key` was restored from a backup. Its cluster may then have revocations that a new state
+/// directory lacks.
+pub fn is_ca_restored(ca_key: &Path) -> bool {
+    ca_key.with_added_extension(RESTORED).exists()
+}
+
+/// Durably sets what [`is_ca_restored`] returns.
+///
+/// # Errors
+///
+/// The key's directory cannot be written.
+pub fn set_ca_restored(ca_key: &Path) -> io::Result<()> {
+    let mark = std::path::absolute(ca_key.with_added_extension(RESTORED))?;
+    if !mark.exists() {
+        create(&mark)?;
+    }
+    File::open(mark.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
 fn create(path: &Path) -> io::Result<()> {

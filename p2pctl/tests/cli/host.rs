@@ -290,6 +290,31 @@ fn join_finds_an_eviction_with_a_token_from_before_a_rotation() {
 }
 
 #[test]
+fn evicting_a_coordinator_that_has_made_bans_needs_a_choice() {
+    for (choice, stays_banned) in [("--keep-bans", true), ("--lift-bans", false)] {
+        let c = Host::coordinator();
+        let (mut second, _) = member(&c, "coordinator", "c-2");
+        let at_second =
+            |line: &str| c.as_admin(line).replacen(&format!(":{}", c.port), &format!(":{}", second.port), 1);
+        c.until(&at_second("cluster nodes"), &["c-1", "alive"]);
+        c.works(&at_second("cluster evict stolen --unknown --yes"));
+        c.works(&at_second("token revoke --subject dana"));
+        c.until(&c.as_admin("token revocations"), &["dana"]);
+        second.kill();
+
+        let stop = c.fails(&c.as_admin("cluster evict c-2 --yes"), 2);
+        assert!(stop.contains("readmit stolen") && stop.contains(&format!("c-2 --yes {choice}")), "{stop}");
+        assert!(!c.works(&c.as_admin("token revocations")).contains("c-2"));
+
+        c.works(&c.as_admin(&format!("cluster evict c-2 --yes {choice}")));
+        assert!(c.works(&c.as_admin("cluster evict c-2 --yes")).contains("already evicted"));
+        let revocations = c.works(&c.as_admin("token revocations"));
+        assert_eq!(revocations.contains("stolen"), stays_banned, "{revocations}");
+        assert!(revocations.contains("dana"), "{revocations}");
+    }
+}
+
+#[test]
 fn an_evicted_coordinator_joins_again_as_advised() {
     let c = Host::coordinator();
     let (mut second, join) = member(&c, "coordinator", "c-2");
@@ -395,10 +420,14 @@ fn a_root_that_was_lost_comes_back_on_another_host_and_finds_its_cluster() {
     }
     drop(c);
 
-    other.works("ca restore ca.backup --ca-dir host/etc/p2p/certs --passphrase-file pass");
+    let restored = other.fails("ca restore ca.backup --ca-dir host/etc/p2p/certs --passphrase-file pass", 0);
+    assert!(restored.contains("--accept-state-loss"), "{restored}");
     let init = format!("init --root host --node c-1 --port {} --advertise 127.0.0.1", other.port);
     let output = other.works(&init);
     assert!(output.contains("  node and admin of cluster shop in "), "the CA is not replaced: {output}");
+    other.start("c-1");
+    assert!(other.fails(&other.as_admin("cluster nodes"), 4).contains("--accept-state-loss"));
+    other.kill();
     other.works(&format!(
         "config set coordinator_addresses '[\"127.0.0.1:{}\"]' --file host/etc/p2p/node.yaml",
         w.port

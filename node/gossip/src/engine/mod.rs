@@ -786,10 +786,10 @@ impl Engine {
         self.revocations.load(&mut self.cx, segments)
     }
 
-    /// Records that revocations were lost from the disk. Until a peer that lacks nothing has sent everything, this node keeps
-    /// requesting revocations, and marks its positions as incomplete, so that other nodes with losses do not rely on it.
-    pub fn mark_revocations_lost(&mut self) {
-        self.revocations.mark_lost();
+    /// Records that this node has lost revocations from its disk, or is new and has never received them. Until a peer that lacks
+    /// nothing has sent everything, this node marks its positions as incomplete, so that nodes with losses do not rely on it.
+    pub fn mark_revocations_incomplete(&mut self) {
+        self.revocations.mark_incomplete();
     }
 
     /// The time that has verifiably passed: the wall clock's `unix_s`, unless it has jumped ahead since the first call.

@@ -12,6 +12,7 @@ use crate::{
 };
 use clap::Args;
 use p2p_identity::backup::{BackupContents, check_free};
+use p2p_persist::marks;
 use serde::Serialize;
 use std::{
     fs::File,
@@ -23,12 +24,21 @@ use tokio::task::spawn_blocking;
 /// The largest backup accepted, in bytes: far more than a CA needs.
 const MAX_BACKUP_LEN: u64 = 4 * 1024 * 1024;
 
+/// What the restored coordinator waits for, and how to end the wait.
+const REVOCATIONS_NOTE: &str = "The backup has no revocations. Until a member has sent them, a new node that `p2pctl init` sets up \
+    with this CA accepts no admin certificate and no access token; root can use its socket. If no member is left, start the node \
+    once with `p2p-node --accept-state-loss`, which lets revoked admins, tokens and hosts in again. docs/backup.md has the commands, \
+    under \"Revocations on disk were damaged\".";
+
 /// Restores a CA from a backup made by `p2pctl ca backup`
 ///
 /// Use it on the host of a new coordinator after you lose the old coordinator.
 ///
 /// Before writing any file, p2pctl checks the passphrase and that the key matches the certificate. An
 /// existing CA is never overwritten.
+///
+/// The backup has no revocations. A new node that `p2pctl init` sets up with this CA therefore rejects admin
+/// certificates and access tokens until another member has sent them.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -73,7 +83,14 @@ pub(crate) async fn run(args: &RestoreArgs, output: &Output) -> Outcome {
     let ca = contents.ca().map_err(failure)?;
     let made_at = contents.made_at().to_owned();
     let files = contents.restore(&cert, &key).map_err(failure)?;
+    marks::set_ca_restored(&key).map_err(|error| {
+        let key = key.display();
+        Failure::other(format!(
+            "cannot mark {key} as restored: {error}; delete that file, and restore it again"
+        ))
+    })?;
     output.note(&format!("Restored {} as it was on {made_at}. If the root was rotated after that, the cluster no longer trusts this CA.", ca.subject()));
+    output.note(REVOCATIONS_NOTE);
     // The default `--ca-dir` is below the working directory, but a host that `p2pctl init` sets up keeps its CA in
     // `CERTIFICATES`.
     let is_at_default_path = key == Path::new("certs/ca_key.pem");

@@ -17,7 +17,10 @@ use crate::gossip::{
     setup::{GossipSetup, RevocationSetup},
 };
 use bytes::Bytes;
-use p2p_auth::revocation::{RevocationSnapshot, StoredRevocations};
+use p2p_auth::{
+    has_joined,
+    revocation::{RevocationSnapshot, StoredRevocations},
+};
 use p2p_gossip::{
     engine::Engine,
     membership::LifeId,
@@ -94,6 +97,8 @@ pub(super) struct Enforcer {
     admins: RevokedAdmins,
     /// Whether a peer has sent all its revocations since the start.
     compared: watch::Sender<bool>,
+    /// Whether this node is a new member that has yet to receive the cluster's revocations.
+    is_new_member: bool,
     revoking: RevocationSetup,
     /// This node's life at the start.
     own: LifeId,
@@ -106,11 +111,13 @@ pub(super) struct Enforcer {
 
 impl Enforcer {
     pub(super) fn new(setup: GossipSetup, clock: Clock, commands: Commands, metrics: GossipMetrics) -> Self {
+        let is_new_member = is_new_member(&setup);
         let GossipSetup { revoking, own, identity, pool, .. } = setup;
         Self {
             batches: Batches::default(),
             admins: RevokedAdmins::default(),
             compared: watch::Sender::new(false),
+            is_new_member,
             revoking,
             own,
             identity,
@@ -129,8 +136,8 @@ impl Enforcer {
     pub(super) fn load(&mut self, engine: &mut Engine) {
         let StoredRevocations { segments, positions, incomplete } = std::mem::take(&mut self.revoking.stored);
         engine.load_revocation_positions(&positions);
-        if incomplete {
-            engine.mark_revocations_lost();
+        if incomplete || self.is_new_member {
+            engine.mark_revocations_incomplete();
         }
         let (entries, refused) = engine.load_revocations(segments);
         for refusal in refused {
@@ -377,6 +384,12 @@ impl Enforcer {
     pub(super) fn record_comparison(&mut self, engine: &Engine) {
         let compared = engine.has_compared_revocations();
         self.compared.send_if_modified(|published| std::mem::replace(published, compared) != compared);
+        if self.is_new_member && compared {
+            // Saved at once: after a crash, this node would still take itself for new, and could not help a restored coordinator.
+            self.is_new_member = false;
+            self.batches.dirty = true;
+            self.batches.tidy_at = Some(self.clock.now());
+        }
         let table = &self.revoking.table;
         if table.is_incomplete() && compared {
             table.set_incomplete(false);
@@ -414,6 +427,20 @@ impl Enforcer {
         let identity = self.identity.current();
         identity.chain_der().iter().map(|der| Bytes::copy_from_slice(der)).collect()
     }
+}
+
+/// Whether this node has never received the cluster's revocations. Its list then says nothing about what is revoked, and must not
+/// end the wait of a node that has lost revocations.
+fn is_new_member(setup: &GossipSetup) -> bool {
+    let positions = &setup.revoking.stored.positions;
+    // An earlier start was new, and has met no member that had the list.
+    if positions.incomplete {
+        return true;
+    }
+    // A cluster begins with the empty list of a coordinator that has not joined.
+    let identity = setup.identity.current();
+    let may_be_founder = identity.spiffe().role == Role::Coordinator && !has_joined(identity.certificate());
+    !may_be_founder && positions.logs.is_empty() && setup.file.members().is_empty()
 }
 
 /// The log entry for a request at `now`, in Unix ms. A handover is a readmission that also has `held_since`.

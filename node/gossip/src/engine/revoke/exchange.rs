@@ -144,9 +144,10 @@ impl Revocations {
         if self.segments.was_rolled_back(cx.node(), theirs) {
             self.reissue(cx, now, unix_ms);
         }
-        // What we lacked arrived before this response, over the same stream. A peer that has lost revocations itself does not
-        // complete the comparison, which is repeated later.
-        if !theirs.reply_wanted && !theirs.incomplete && self.spread.comparing.remove(peer) {
+        // What we lacked arrived before this response, over the same stream. A peer that lacks revocations itself does not
+        // complete the comparison. Neither do the positions that it sends unasked once it has them: it must be asked again.
+        let is_response = !theirs.reply_wanted && self.spread.comparing.remove(peer);
+        if is_response && !theirs.incomplete {
             self.spread.compared = true;
             self.spread.comparing.clear();
         }

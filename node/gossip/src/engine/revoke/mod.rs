@@ -40,8 +40,8 @@ struct SpreadState {
     comparing: BTreeSet<NodeId>,
     /// Whether a peer that lacks nothing has responded, and all that it sent was accepted.
     compared: bool,
-    /// Whether this node had lost revocations when it started.
-    has_lost_revocations: bool,
+    /// Whether this node started without the cluster's revocations: it had lost them, or had never received them.
+    started_incomplete: bool,
     /// The number of peers from which all revocations in this node's name were requested.
     own_log_requests: u32,
     /// Refusals that were reported: the hash of the signature, and the reason.
@@ -90,18 +90,18 @@ impl Revocations {
         self.spread.compared
     }
 
-    pub(super) fn mark_lost(&mut self) {
-        self.spread.has_lost_revocations = true;
+    pub(super) fn mark_incomplete(&mut self) {
+        self.spread.started_incomplete = true;
     }
 
-    /// The numbers that this node has of every log. The positions are `incomplete` while revocations that it has lost may still
-    /// be lacking.
+    /// The numbers that this node has of every log. The positions are `incomplete` while it may lack revocations that it has
+    /// lost, or that were made before it joined.
     pub(super) fn positions(&self, reply_wanted: bool) -> RevocationPositions {
         // Uses the wall clock, as others do. A host that was suspended keeps expired revocations longer by its own time; it
         // would seem to lack what is signed later elsewhere, and would be sent all of it at each comparison.
         let positions = self.segments.positions(reply_wanted, self.clock.wall_s());
         RevocationPositions {
-            incomplete: self.spread.has_lost_revocations && !self.spread.compared,
+            incomplete: self.spread.started_incomplete && !self.spread.compared,
             ..positions
         }
     }

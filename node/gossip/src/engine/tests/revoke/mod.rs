@@ -268,7 +268,7 @@ fn lost_revocations_are_restored_from_a_complete_peer() {
         net.start(life(&format!("n{index}"), 0, 1000 + index));
     }
     for index in 0..2 {
-        net.with(index, |engine, _, _| engine.mark_revocations_lost());
+        net.with(index, |engine, _, _| engine.mark_revocations_incomplete());
     }
     net.until(secs(5), "both join", Net::all_alive);
     net.run(secs(20));
@@ -276,6 +276,31 @@ fn lost_revocations_are_restored_from_a_complete_peer() {
     assert!(!whole(&net, 0) && !whole(&net, 1), "neither can tell what is lost");
     net.start(life("n2", 0, 1002));
     net.until(secs(20), "the third has told both", |net| whole(net, 0) && whole(net, 1));
+}
+
+#[test]
+fn new_members_end_no_wait_for_revocations_until_they_have_the_list() {
+    for seed in 0..8 {
+        let mut net = Net::new(seed);
+        let restored = net.start(life("n0", 0, 1000));
+        let new_members = [net.start(life("n1", 0, 1001)), net.start(life("n2", 0, 1002))];
+        for index in [restored, new_members[0], new_members[1]] {
+            net.with(index, |engine, _, _| engine.mark_revocations_incomplete());
+        }
+        net.until(secs(10), "the new members join", Net::all_alive);
+        net.run(secs(20));
+        assert!(net.processes.iter().all(|process| !process.engine.has_compared_revocations()));
+
+        let old_member = net.start(life("n3", 0, 1003));
+        revoke(&mut net, old_member, vec![token("leaked")]);
+        net.until(secs(30), "all have the list", |net| {
+            let waiting = &net.processes[..old_member];
+            for process in waiting.iter().filter(|process| process.engine.has_compared_revocations()) {
+                assert_eq!(process.revoked.len(), 1, "a wait has ended without the list");
+            }
+            waiting.iter().all(|process| process.engine.has_compared_revocations())
+        });
+    }
 }
 
 #[test]
