@@ -1,5 +1,7 @@
 """What a node's log and its audit log record, and what they leave out."""
 
+import base64
+import json
 import re
 import subprocess
 from pathlib import Path
@@ -17,6 +19,10 @@ def team(new_cluster):
     return Team(new_cluster)
 
 
+def token_id(token):
+    return json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["jti"]
+
+
 @pytest.mark.smoke
 def test_a_refused_token_is_logged_once_with_its_subject(pair):
     token = pair.cluster.p2pctl("token", "issue", "--subject=billing", "--scope=p2p.v1.ClusterService/ListNodes")
@@ -28,6 +34,15 @@ def test_a_refused_token_is_logged_once_with_its_subject(pair):
     revoked, forged = (line for line in log.read_text().splitlines() if "authentication failed" in line)
     assert "WARN" in revoked and "billing" in revoked and "revoked" in revoked
     assert "billing" not in forged and token not in log.read_text()
+    assert token_id(token) in revoked and token_id(token) not in forged
+
+
+def test_a_token_out_of_scope_is_logged_with_its_id(pair):
+    token = pair.cluster.p2pctl("token", "issue", "--subject=billing", "--scope=shop.Prices/Ask")
+    wait_for(lambda: pair.entry.get("/cluster/nodes", token)[0] == 403, "the refusal")
+    log = Path(pair.entry.log)
+    wait_for(lambda: "refused a caller with a valid token" in log.read_text(), "the refusal is logged")
+    assert token_id(token) in log.read_text()
 
 
 def test_a_refused_certificate_is_logged(pair, new_cluster):

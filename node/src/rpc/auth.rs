@@ -16,9 +16,9 @@ use p2p_identity::UnixTime;
 use p2p_proto::{
     Timestamp,
     v1::{
-        AccessTokenInfo, ConfirmRevocationRequest, ConfirmRevocationResponse, IssueTokenRequest, IssueTokenResponse, ListRevocationsRequest,
-        ListRevocationsResponse, RevokeTokenRequest, RevokeTokenResponse, VerifyTokenRequest,
-        VerifyTokenResponse, auth_service_server::AuthService,
+        AccessTokenInfo, ConfirmRevocationRequest, ConfirmRevocationResponse, IssueTokenRequest,
+        IssueTokenResponse, ListRevocationsRequest, ListRevocationsResponse, RevokeTokenRequest,
+        RevokeTokenResponse, VerifyTokenRequest, VerifyTokenResponse, auth_service_server::AuthService,
     },
 };
 use p2p_transport::error::{Fault, Reason};

@@ -118,7 +118,9 @@ impl EnrollmentService for Enrollment {
         // A name with a `*` is a pattern for many hosts, so the token is not bound to one node.
         let pattern =
             if message.node_id.contains('*') { Some(std::mem::take(&mut message.node_id)) } else { None };
-        let new = new_token(message, actor).map_err(|fault| fault.to_status())?;
+        let certified_at =
+            caller(&extensions)?.connection.certificate().map(|certificate| certificate.held_since.as_secs());
+        let new = new_token(message, actor, certified_at).map_err(|fault| fault.to_status())?;
         let created = match pattern {
             Some(pattern) => self.enrolment.create_matching(new, &pattern).await,
             None => self.enrolment.create(new).await,
@@ -235,7 +237,11 @@ fn admin(extensions: &Extensions) -> Result<SpiffeId, Status> {
 }
 
 /// Parses the request for a join token. The default role is worker.
-fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<NewToken, Fault> {
+fn new_token(
+    message: CreateJoinTokenRequest,
+    created_by: SpiffeId,
+    creator_certified_at: Option<u64>,
+) -> Result<NewToken, Fault> {
     let role = match message.role.as_str() {
         "" => Role::Worker,
         name => name.parse().map_err(|error| invalid("role", error))?,
@@ -251,7 +257,16 @@ fn new_token(message: CreateJoinTokenRequest, created_by: SpiffeId) -> Result<Ne
         Some(Grant::parse(&globs).map_err(|error| invalid("allow_services", error))?)
     };
     let ttl = Duration::from_secs(message.ttl_seconds);
-    Ok(NewToken { role, node, grant, ttl, uses: message.uses, replace: message.replace, created_by })
+    Ok(NewToken {
+        role,
+        node,
+        grant,
+        ttl,
+        uses: message.uses,
+        replace: message.replace,
+        created_by,
+        creator_certified_at,
+    })
 }
 
 /// The refusal of a token with which a host could choose its own name, and so take the rights that the policy gives that name.

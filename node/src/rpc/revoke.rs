@@ -2,21 +2,24 @@
 //!
 //! A token is revoked by its id (`jti`). Revoking a *subject* covers all its tokens that were issued before the time `before`.
 
-use super::coordinator_only;
+use super::{coordinator_only, evict::names};
 use crate::local_node::LocalNode;
-use p2p_auth::token::{LEEWAY, TokenRefusal, Verifier, issuer::MAX_TTL};
+use p2p_auth::token::{LEEWAY, TokenRefusal, Verifier, admin_in_subject, admin_subject, issuer::MAX_TTL};
 use p2p_cluster::gossip::RevokeRequest;
 use p2p_gossip::revocation::EXPIRY_GRACE;
 use p2p_identity::UnixTime;
 use p2p_proto::{
     Timestamp,
     v1::{
-        ListRevocationsResponse, Revocation, RevocationInfo, RevokeSubject, RevokeTokenRequest,
+        ConfirmRevocationRequest, ConfirmRevocationResponse, ListRevocationsResponse, MemberState,
+        Revocation, RevocationInfo, RevocationSegments, RevokeSubject, RevokeTokenRequest,
         RevokeTokenResponse, SubjectRevocation, revocation::What, revoke_token_request::What as Requested,
     },
 };
 use p2p_transport::error::{Fault, Reason};
-use p2p_types::{Principal, Subject};
+use p2p_types::{NodeId, Principal, Subject};
+use prost::Message as _;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Minimum time, in seconds, by which the revocation of a subject reaches into the future: it also covers tokens that are
 /// just being issued elsewhere, by a clock that is ahead.
@@ -36,9 +39,51 @@ pub(super) async fn revoke(
     coordinator_only(local)?;
     let entry = entry(verifier, request, UnixTime::now())?;
     let info = info(&entry);
-    local.gossip.revoke(RevokeRequest::Entry(entry)).await?;
+    let segments = local.gossip.revoke(RevokeRequest::Entry(entry)).await?;
     tracing::info!(kind = info.kind, name = info.name, by = %actor, "revoked");
-    Ok(RevokeTokenResponse { revocation: Some(info) })
+    let segments = segments.into_iter().map(Arc::unwrap_or_clone).collect();
+    let signed = RevocationSegments { segments }.encode_to_vec();
+    Ok(RevokeTokenResponse { revocation: Some(info), signed: signed.into() })
+}
+
+/// Collects the live members' confirmations of a revocation that [`revoke`] has returned. Each member verifies its signature.
+pub(super) async fn confirm(
+    local: &LocalNode,
+    request: ConfirmRevocationRequest,
+) -> Result<ConfirmRevocationResponse, Fault> {
+    coordinator_only(local)?;
+    let segments = RevocationSegments::decode(&*request.signed).unwrap_or_default().segments;
+    if segments.is_empty() {
+        return Err(Fault::new(Reason::InvalidArgument, "signed: pass the value that RevokeToken returned"));
+    }
+    let segments: Vec<_> = segments.into_iter().map(Arc::new).collect();
+    let unreachable = unreachable_members(local);
+    let receipt = local.gossip.enforce_everywhere(&segments, &BTreeSet::new(), 0).await;
+    Ok(ConfirmRevocationResponse {
+        nodes: receipt.nodes,
+        enforced: receipt.enforced,
+        missing: names(&receipt.missing),
+        unreachable,
+    })
+}
+
+/// The members that are not asked to confirm a revocation, although they may still run, cut off from this node.
+pub(super) fn unreachable_members(local: &LocalNode) -> Vec<String> {
+    let view = local.gossip.expected_members().view_without_retired();
+    let mut unreachable = Vec::new();
+    for (node, member) in &view.members {
+        if matches!(member.state, MemberState::Suspect | MemberState::Down) && !member.evicted {
+            unreachable.push(node.to_string());
+        }
+    }
+    unreachable
+}
+
+/// The entry that revokes the access tokens and join tokens that stem from the certificates of `admin` from `before` a Unix time.
+/// It never expires, since a coordinator that is cut off may go on issuing such tokens for any time.
+pub(super) fn admin_tokens_entry(admin: &NodeId, before: u64) -> Revocation {
+    let revocation = SubjectRevocation { subject: admin_subject(admin).to_string(), before };
+    Revocation { expires_at: 0, what: Some(What::Subject(revocation)) }
 }
 
 /// What is to be revoked, for the audit log. A token that was passed in full is named by its id.
@@ -85,6 +130,11 @@ fn entry(verifier: &Verifier, request: RevokeTokenRequest, now: UnixTime) -> Res
         }
         Some(Requested::Subject(RevokeSubject { subject, before })) => {
             let subject: Subject = subject.parse().map_err(|error| invalid(format!("subject: {error}")))?;
+            if let Some(admin) = admin_in_subject(subject.as_str()) {
+                return Err(invalid(format!(
+                    "subject: {subject} stands for an admin; run `p2pctl certs revoke --admin {admin}`"
+                )));
+            }
             if before > latest_expiry {
                 return Err(invalid("before: at most 30d ahead".to_owned()));
             }
@@ -100,10 +150,11 @@ fn entry(verifier: &Verifier, request: RevokeTokenRequest, now: UnixTime) -> Res
 pub(super) fn list(local: &LocalNode) -> ListRevocationsResponse {
     let listed = local.revocations.list(LIST_LIMIT);
     let tokens = listed.tokens.into_iter().map(|(id, expires_at)| row("token", id, 0, expires_at));
-    let subjects = listed
-        .subjects
-        .into_iter()
-        .map(|(name, before, expires_at)| row("subject", name, before, expires_at));
+    let subjects =
+        listed.subjects.into_iter().map(|(name, before, expires_at)| match admin_in_subject(&name) {
+            Some(admin) => row("admin-tokens", admin.to_string(), before, expires_at),
+            None => row("subject", name, before, expires_at),
+        });
     let nodes = listed.nodes.into_iter().map(|node| row("node", node.to_string(), 0, 0));
     let admins = local.gossip.pool().identity().bans().revoked_admins();
     let admins = admins.iter().map(|(name, before)| row("admin", name.to_string(), *before, 0));

@@ -4,7 +4,7 @@
 use super::{
     audit_target, caller, coordinator_only,
     evict::{dependants, name_hint, names, node_id},
-    members,
+    members, revoke,
 };
 use crate::local_node::LocalNode;
 use futures_util::future::try_join_all;
@@ -17,12 +17,12 @@ use p2p_gossip::revocation::{MAX_ENTRIES, Notice};
 use p2p_identity::UnixTime;
 use p2p_proto::v1::{
     FindUnexpectedRequest, ForgetNodeRequest, ForgetNodeResponse, GetNewestCertificateRequest,
-    GetNewestCertificateResponse, KeepBansRequest, KeepBansResponse, MemberState, Revocation,
+    GetNewestCertificateResponse, JoinTokenState, KeepBansRequest, KeepBansResponse, MemberState, Revocation,
     RevokeAdminRequest, RevokeAdminResponse, insight_service_client::InsightServiceClient, revocation::What,
     trust_service_server::TrustService,
 };
 use p2p_transport::error::{Fault, Reason};
-use p2p_types::{Epoch, NodeId, Principal};
+use p2p_types::{Epoch, NodeId, Principal, SpiffeId};
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -66,9 +66,12 @@ impl TrustService for Trust {
         &self,
         request: Request<RevokeAdminRequest>,
     ) -> Result<Response<RevokeAdminResponse>, Status> {
-        let name = &request.get_ref().name;
-        audit_target(request.extensions(), || format!("admin {name}"));
-        respond(revoke_admin(&self.local, name, &caller(request.extensions())?.principal).await)
+        let message = request.get_ref();
+        audit_target(request.extensions(), || {
+            format!("admin {}{}", message.name, if message.revoke_tokens { ", with tokens" } else { "" })
+        });
+        let caller = caller(request.extensions())?;
+        respond(revoke_admin(&self.local, &self.enrolment, message, &caller.principal).await)
     }
 
     async fn get_newest_certificate(
@@ -125,7 +128,8 @@ async fn forget(
     // `Forget` concerns one start, and expires. `Retire` lasts, and covers every start that any member knows of.
     let last_epoch = epoch.max(listed.unwrap_or(epoch)).max(elsewhere.unwrap_or(epoch));
     let notices = [Notice::Forget(node.clone(), epoch), Notice::Retire(node.clone(), last_epoch)];
-    let receipt = announce(&local.gossip, &notices).await?;
+    let entries = notices.iter().map(|notice| notice.entry(UnixTime::now().as_secs())).collect();
+    let receipt = announce(&local.gossip, entries).await?;
     tracing::info!(member = %node, by = %actor, "node forgotten");
     Ok(ForgetNodeResponse {
         nodes: receipt.nodes,
@@ -202,10 +206,11 @@ async fn keep_bans(local: &LocalNode, coordinator: &str, dry_run: bool) -> Resul
     Ok(KeepBansResponse { evicted, reassigned, banned_with })
 }
 
-/// Voids all certificates that were issued to the admin `name` so far, and tells every live member.
+/// Voids all certificates that were issued to an admin so far, on request with their tokens, and tells every live member.
 async fn revoke_admin(
     local: &LocalNode,
-    name: &str,
+    enrolment: &Arc<Enrolment>,
+    request: &RevokeAdminRequest,
     actor: &Principal,
 ) -> Result<RevokeAdminResponse, Fault> {
     check_may_act_for_admins(
@@ -213,8 +218,10 @@ async fn revoke_admin(
         &local.gossip.view().borrow(),
     )?;
     coordinator_only(local)?;
-    let name: NodeId =
-        name.parse().map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
+    let name: NodeId = request
+        .name
+        .parse()
+        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("name: {error}")))?;
     if matches!(actor, Principal::Certificate(id) if actor.is_admin() && id.name == name) {
         let message = format!(
             "{name} is your own name; ask another admin, or run this as root on the coordinator's socket"
@@ -222,7 +229,12 @@ async fn revoke_admin(
         return Err(Fault::new(Reason::Precondition, message));
     }
     let before = UnixTime::now().as_secs() + 1;
-    let receipt = announce(&local.gossip, &[Notice::RevokeAdmin(name.clone(), before)]).await?;
+    let mut entries = vec![Notice::RevokeAdmin(name.clone(), before).entry(UnixTime::now().as_secs())];
+    if request.revoke_tokens {
+        entries.push(revoke::admin_tokens_entry(&name, before));
+    }
+    let unreachable = revoke::unreachable_members(local);
+    let receipt = announce(&local.gossip, entries).await?;
     tracing::info!(admin = %name, by = %actor, enforced = receipt.enforced, nodes = receipt.nodes, "admin revoked");
     // Certificates are dated in seconds, and one that is issued after the response must be valid.
     let rest_of_second = (UNIX_EPOCH + Duration::from_secs(before)).duration_since(SystemTime::now());
@@ -232,15 +244,33 @@ async fn revoke_admin(
         enforced: receipt.enforced,
         connections_closed: receipt.connections_closed,
         missing: names(&receipt.missing),
+        tokens_revoked: request.revoke_tokens,
+        join_tokens: revoked_join_tokens(enrolment, &name).await,
+        unreachable,
     })
 }
 
-/// Signs `notices` and sends them to every live member.
-async fn announce(gossip: &Gossip, notices: &[Notice]) -> Result<Receipt, Fault> {
+/// The ids of this coordinator's join tokens from `admin` that would still admit a node if they were not revoked.
+async fn revoked_join_tokens(enrolment: &Arc<Enrolment>, admin: &NodeId) -> Vec<String> {
+    let now = p2p_types::unix::unix_now();
+    let mut ids = Vec::new();
+    // Only a coordinator without a usable CA has no list, and its join tokens admit nobody.
+    for token in enrolment.list().await.unwrap_or_default() {
+        let is_from_admin = token.created_by.parse::<SpiffeId>().is_ok_and(|creator| creator.name == *admin);
+        let has_expired = token.expires_at.as_ref().is_some_and(|end| end.seconds < now);
+        if is_from_admin && token.state() == JoinTokenState::Revoked && token.uses_left > 0 && !has_expired {
+            ids.push(token.id);
+        }
+    }
+    ids
+}
+
+/// Signs `entries` and sends them to every live member.
+async fn announce(gossip: &Gossip, entries: Vec<Revocation>) -> Result<Receipt, Fault> {
     // Reading the count resets it, so that connections closed by earlier revocations are not reported.
     gossip.take_closed_connections().await?;
-    let sign = |notice: &Notice| gossip.revoke(RevokeRequest::Entry(notice.entry(UnixTime::now().as_secs())));
-    let mut segments = try_join_all(notices.iter().map(sign)).await?.concat();
+    let sign = |entry: Revocation| gossip.revoke(RevokeRequest::Entry(entry));
+    let mut segments = try_join_all(entries.into_iter().map(sign)).await?.concat();
     segments.dedup();
     let closed = gossip.take_closed_connections().await?;
     Ok(gossip.enforce_everywhere(&segments, &BTreeSet::new(), closed).await)

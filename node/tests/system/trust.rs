@@ -22,7 +22,7 @@ pub(crate) async fn evict(client: &Client, node: &str) -> EvictResponse {
 }
 
 pub(crate) async fn revoke_admin(client: &Client, name: &str) -> Result<(), Code> {
-    let request = RevokeAdminRequest { name: name.to_owned() };
+    let request = RevokeAdminRequest { name: name.to_owned(), revoke_tokens: true };
     TrustServiceClient::new(client.channel.clone())
         .revoke_admin(request)
         .await

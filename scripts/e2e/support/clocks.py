@@ -76,13 +76,19 @@ class Campaign:
         if self.nodes[name].child.returncode != 1 or "check both clocks" not in last:
             raise Trouble(f"{name} has exited: {last}")
 
+    def revoke_at(self, address: str, *selection: str) -> None:
+        """Accepts exit code 6: members do not confirm a revocation from a coordinator whose clock is ahead."""
+        done = self.cluster.attempt("token", "revoke", *selection, at=address)
+        if done.returncode not in (0, 6):
+            raise Trouble(f"p2pctl token revoke exited with {done.returncode}: {done.stderr.strip()}")
+
     def revoke(self, name: str, number: int) -> None:
         """Revokes a token by its id, which is kept for 30 days, and a token that would be valid for an hour."""
         at, jti = self.nodes[name].address, f"{name}-{number}"
-        self.cluster.p2pctl("token", "revoke", "--jti", jti, at=at)
+        self.revoke_at(at, "--jti", jti)
         token = self.cluster.p2pctl("token", "issue", "--subject", "somebody", "--scope", "*", "--ttl", "1h", at=at)
         inspected = json.loads(self.cluster.p2pctl("token", "inspect", token, "-o", "json", at=at))
-        self.cluster.p2pctl("token", "revoke", "--token", token, at=at)
+        self.revoke_at(at, "--token", token)
         self.revoked |= {jti, inspected["claims"]["jti"]}
 
     def missing(self, names: list[str]) -> str | None:
@@ -147,7 +153,7 @@ class Campaign:
         if restart:
             self.start(name)
         elif name == "c1" and 0 < seconds < BEYOND:
-            self.cluster.p2pctl("token", "revoke", "--jti", f"{name}-{seconds}", at=self.nodes[name].address)
+            self.revoke_at(self.nodes[name].address, "--jti", f"{name}-{seconds}")
             self.revoked.add(f"{name}-{seconds}")
         while time.monotonic() - started < WRONG:
             missing = self.missing(others)

@@ -5,6 +5,7 @@
 //! join tokens, and *notices*, such as that a member is not expected back. An evicted node is also called *banned*.
 
 use super::live::LiveConnections;
+use crate::token::admin_subject;
 use p2p_gossip::revocation::{MAX_REVOCATIONS, Notice, has_expired};
 use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_telemetry::Metrics;
@@ -192,6 +193,11 @@ impl Revocations {
         self.read().subjects.get(subject).map(|subject| subject.before)
     }
 
+    /// Whether the tokens of `admin` are revoked that stem from a certificate issued at the Unix time `certified_at`.
+    pub fn has_revoked_tokens_of(&self, admin: &NodeId, certified_at: u64) -> bool {
+        self.subject_before(admin_subject(admin).as_str()).is_some_and(|before| certified_at < before)
+    }
+
     /// The entries about join tokens that start with `prefix`, without it. With the prefix of one token, these are that token's
     /// uses and its revocation.
     pub fn join_token_entries(&self, prefix: &str) -> BTreeSet<String> {
@@ -363,6 +369,19 @@ mod tests {
         );
         revocations.set_banned(BTreeSet::new());
         assert!(!is_revoked(&revocations, &used("v", "carol", 101)));
+    }
+
+    #[test]
+    fn one_entry_revokes_the_tokens_of_an_admin_but_not_of_a_namesake() {
+        let revocations = revocations();
+        let ann = node("ann");
+        revocations.apply(&[subject(admin_subject(&ann).as_str(), 100, 0)]);
+        for (certified_at, expected) in [(99, true), (100, false)] {
+            let minter = crate::token::admin_minter(&ann, certified_at, node("c"));
+            assert_eq!(revocations.is_revoked(&minter.holder, minter.issued_at, &minter.signer), expected);
+            assert_eq!(revocations.has_revoked_tokens_of(&ann, certified_at), expected);
+        }
+        assert!(!is_revoked(&revocations, &used("t", "ann", 1)), "a subject of that name is another party");
     }
 
     #[test]

@@ -66,14 +66,14 @@ pub(super) struct Claims<'a> {
     pub(super) jti: Option<Cow<'a, str>>,
     #[serde(borrow)]
     pub(super) scope: Option<Cow<'a, str>>,
-    /// The tokens with which it was issued, the most recent first.
+    /// The tokens with which it was issued, the most recent first, and then the admin who issued the first of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) minters: Vec<MinterClaims>,
     /// The patterns of the subjects for which it may issue tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) may_issue: Vec<String>,
-    /// Whether the token that issued it was entitled to choose its subject. If not, a policy does not honour the subject. A token
-    /// without `minters` needs no such claim, since an admin has chosen its subject.
+    /// Whether the admin or token that issued it was entitled to choose its subject. If not, a policy does not honour the subject.
+    /// A token without `minters` needs no such claim, since only root, an exchange rule or an admin can have chosen its subject.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) vouched: bool,
 }

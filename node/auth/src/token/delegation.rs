@@ -18,7 +18,7 @@ pub struct Delegation {
     /// The only subjects for which the token may issue others. If the list is empty, the token may choose any subject, but
     /// vouches only for its own, and cannot give the new token a `may_issue`.
     pub may_issue: Vec<NameGlob>,
-    /// Whether the token that issued it was entitled to choose its subject.
+    /// Whether the admin or token that issued it was entitled to choose its subject.
     pub(super) vouched: bool,
 }
 
@@ -36,9 +36,8 @@ impl Delegation {
         if may_issue.len() > MAX_PATTERNS {
             return Err(format!("may_issue has more than {MAX_PATTERNS} patterns"));
         }
-        // `vouched` concerns only tokens that a token has issued. A token that an admin issues passes `is_vouched_for` without
-        // it.
-        let Some(minter) = minter else { return Ok(Self { may_issue, vouched: false }) };
+        // An admin may choose any subject. The token must say so, because it has the admin as a minter.
+        let Some(minter) = minter else { return Ok(Self { may_issue, vouched: true }) };
         let limits = &minter.delegation.may_issue;
         let refuse = |pattern_or_subject: String| {
             let limits: Vec<_> = limits.iter().map(ToString::to_string).collect();

@@ -153,7 +153,7 @@ pub struct NewAccessToken {
     pub scope: Scope,
     /// The token's validity; zero for [`DEFAULT_TTL`].
     pub ttl: Duration,
-    /// The tokens with which this token is issued, the most recent first; empty if an admin's certificate is used.
+    /// The tokens with which this token is issued, the most recent first, and then the admin behind them, if any.
     pub minters: Vec<Minter>,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `admin` | the admin behind a token, as its last minter |
 //! | `claims` | header and claims as JSON, without duplicate fields |
 //! | [`key`] | public keys for verification, their RFC 7638 thumbprints and JWKs |
 //! | [`refusal`] | why a token is refused: label for metrics, full message, and message for anonymous clients |
@@ -20,6 +21,7 @@
 //! coordinators are down. What a token allows is decided in `auth`, and which tokens are revoked in `revocation`; this
 //! module knows neither. The time is an argument.
 
+mod admin;
 mod cache;
 mod claims;
 mod delegation;
@@ -31,6 +33,7 @@ pub mod signers;
 pub(crate) mod tests;
 pub mod verifier;
 
+pub use admin::{admin_in_subject, admin_minter, admin_of, admin_subject};
 pub use claims::claimed_id;
 pub(crate) use claims::{Parts, claimed_subject};
 pub use delegation::Delegation;
@@ -47,7 +50,7 @@ pub const LEEWAY: u64 = 60;
 /// common, and `iat` forbids nothing by itself (RFC 7519 § 4.1.6); anything further ahead is a bug or an attack.
 pub(crate) const MAX_ISSUED_AHEAD: u64 = 300;
 /// The maximum length of a token's issuing lineage: the token with which it was issued, the token with which that one
-/// was issued, and so on.
+/// was issued, and so on, including the admin at its end.
 pub const MAX_MINTERS: usize = 8;
 /// The `typ` of our tokens (RFC 9068 § 2.1). Keeps other JWTs signed with the same key from passing for an access token.
 pub(crate) const TYPE: &str = "at+jwt";

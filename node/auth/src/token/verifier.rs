@@ -28,7 +28,7 @@ pub(crate) const CACHE_LIMIT: usize = 65_536;
 /// The maximum length of a token's id, in bytes. Ours are 128 random bits in hexadecimal.
 const MAX_JTI_LEN: usize = 64;
 
-/// A minter: a token with which another token was issued.
+/// A minter: a token with which another token was issued, or an [admin's certificate](super::admin_minter).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Minter {
     /// The token's subject and id.

@@ -17,17 +17,17 @@ use crate::{
 };
 use http::HeaderValue;
 use p2p_proto::v1::{
-    BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, ConfirmRevocationRequest, ConfirmRevocationResponse, EventsRequest,
-    EventsResponse, EvictRequest, EvictResponse, ExchangeTokenRequest, ForgetNodeRequest, ForgetNodeResponse,
-    GetDescriptorsRequest, GetStatusRequest, IssueTokenRequest, IssueTokenResponse, KeepBansRequest,
-    KeepBansResponse, ListMethodsRequest, ListNodesRequest, ListRevocationsRequest, ListRevocationsResponse,
-    MethodInfo, NodeInfo, ReadmitRequest, ReadmitResponse, RevokeTokenResponse, RevokeAdminRequest,
-    RevokeAdminResponse, RevokeTokenRequest, RotateCaRequest, RotateCaStatus, VerifyTokenRequest,
-    VerifyTokenResponse, WhyRequest, WhyResponse, auth_service_client::AuthServiceClient,
-    call_request::Payload, cluster_service_client::ClusterServiceClient,
-    enrollment_service_client::EnrollmentServiceClient, registry_service_client::RegistryServiceClient,
-    rpc_service_client::RpcServiceClient, token_exchange_service_client::TokenExchangeServiceClient,
-    trust_service_client::TrustServiceClient,
+    BroadcastRequest, BroadcastResponse, CallRequest, CallResponse, ClusterStatus, ConfirmRevocationRequest,
+    ConfirmRevocationResponse, EventsRequest, EventsResponse, EvictRequest, EvictResponse,
+    ExchangeTokenRequest, ForgetNodeRequest, ForgetNodeResponse, GetDescriptorsRequest, GetStatusRequest,
+    IssueTokenRequest, IssueTokenResponse, KeepBansRequest, KeepBansResponse, ListMethodsRequest,
+    ListNodesRequest, ListRevocationsRequest, ListRevocationsResponse, MethodInfo, NodeInfo, ReadmitRequest,
+    ReadmitResponse, RevokeAdminRequest, RevokeAdminResponse, RevokeTokenRequest, RevokeTokenResponse,
+    RotateCaRequest, RotateCaStatus, VerifyTokenRequest, VerifyTokenResponse, WhyRequest, WhyResponse,
+    auth_service_client::AuthServiceClient, call_request::Payload,
+    cluster_service_client::ClusterServiceClient, enrollment_service_client::EnrollmentServiceClient,
+    registry_service_client::RegistryServiceClient, rpc_service_client::RpcServiceClient,
+    token_exchange_service_client::TokenExchangeServiceClient, trust_service_client::TrustServiceClient,
 };
 use p2p_types::Role;
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};

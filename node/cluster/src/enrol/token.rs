@@ -148,6 +148,9 @@ pub(crate) struct StoredToken {
     pub expires_at: u64,
     /// The SPIFFE id of the admin who created it.
     pub created_by: String,
+    /// When that admin's certificate was issued, Unix seconds; `None` at the node's socket, and in tokens of 0.11.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator_certified_at: Option<u64>,
     /// Whether an admin revoked it.
     pub revoked: bool,
     pub(super) used: Vec<Redemption>,

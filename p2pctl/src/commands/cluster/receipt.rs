@@ -16,6 +16,11 @@ pub(crate) fn unconfirmed(missing: &[String]) -> String {
     line("not confirmed by", missing, "; they learn of it by gossip")
 }
 
+/// The line on the members that were not asked to confirm a change, because they are down or suspect; empty if there are none.
+pub(crate) fn unreachable(members: &[String]) -> String {
+    line("unreachable:", members, "; they enforce it only once they reach another node")
+}
+
 /// How a coordinator's eviction or readmission has changed the bans of other nodes.
 #[derive(Serialize)]
 pub(super) struct OtherBans {

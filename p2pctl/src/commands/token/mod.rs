@@ -5,6 +5,7 @@ mod github;
 pub(crate) mod inspect;
 pub(crate) mod issue;
 mod list;
+pub(crate) mod misspelling;
 pub(crate) mod records;
 pub(crate) mod revocations;
 pub(crate) mod revoke;

@@ -40,7 +40,7 @@ fn table(revocations: &[RevocationInfo], now: i64) -> Table {
         let before = revocation.before.as_ref().map(|before| rfc3339(before.seconds)).unwrap_or_default();
         let end = match (&revocation.expires_at, revocation.kind.as_str()) {
             (None, "node") => "a readmission".to_owned(),
-            (None, "admin") => "for good".to_owned(),
+            (None, "admin" | "admin-tokens") => "for good".to_owned(),
             (end, _) => relative(end.as_ref(), now),
         };
         table.row(vec![

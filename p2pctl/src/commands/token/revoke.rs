@@ -1,6 +1,11 @@
 //! `p2pctl token revoke`
 
+use super::{
+    misspelling::{NameCheck, describe_gaps, read_records},
+    records::Records,
+};
 use crate::{
+    commands::cluster::receipt::{unconfirmed, unreachable},
     error::{Exit, Failure, Outcome},
     output::Output,
     session::{Session, TokenSource},
@@ -9,10 +14,14 @@ use clap::Args;
 use p2p_client::{Connection, Endpoint, Token};
 use p2p_proto::{
     Timestamp,
-    v1::{RevocationInfo, RevokeSubject, RevokeTokenRequest, revoke_token_request::What},
+    v1::{
+        ConfirmRevocationResponse, RevocationInfo, RevokeSubject, RevokeTokenRequest, RevokeTokenResponse,
+        revoke_token_request::What,
+    },
 };
 use p2p_types::{
     Subject,
+    advice::quoted,
     unix::{relative, unix_now},
 };
 use serde::Serialize;
@@ -23,8 +32,9 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 /// Use it when a token has leaked, or to revoke all tokens of a subject. Select the tokens with --jti,
 /// --token or --subject. You need an admin certificate.
 ///
-/// When the command returns, the revocation is saved on a coordinator's disk. Within a second, every node
-/// rejects calls with the token and closes the connections that used the token.
+/// The revocation takes effect at once: the nodes reject calls with the token and close the connections that
+/// used the token. The command then waits until the live members confirm that, and checks the name against
+/// the records of issued tokens. An unknown name is revoked all the same.
 ///
 /// The command does not ask for confirmation, because a leak is urgent and a new token is easy to issue.
 #[derive(Debug, Args)]
@@ -34,9 +44,11 @@ Examples:
   p2pctl token revoke --jti 6f0d2c1e9b8a47d5a3c4e5f600112233
   p2pctl token revoke --token @leaked.token
   p2pctl token revoke --subject ci
-  p2pctl token revoke --subject ci --before 2h")]
+  p2pctl token revoke --subject ci --before 2h
+
+Exit code 6 means that the name may be misspelt, or that a live member has not confirmed the revocation.")]
 pub(crate) struct RevokeArgs {
-    /// Id of the token, as shown by `token inspect`
+    /// Id of the token, as shown by `token list` or `token inspect`
     #[arg(long, value_name = "ID")]
     jti: Option<String>,
     /// Token to revoke. @FILE reads a file, and - reads stdin. P2PCTL_TOKEN is ignored
@@ -58,6 +70,74 @@ struct Revoked<'a> {
     name: &'a str,
     before: Option<String>,
     expires_at: Option<String>,
+    #[serde(flatten)]
+    confirmations: Option<Confirmations<'a>>,
+    similar: Option<&'a str>,
+}
+
+/// The members that enforce the revocation, in the structured output.
+#[derive(Serialize)]
+struct Confirmations<'a> {
+    nodes: u32,
+    enforced: u32,
+    missing: &'a [String],
+    unreachable: &'a [String],
+}
+
+/// The result of asking the members to confirm a revocation.
+enum Receipt {
+    Collected(ConfirmRevocationResponse),
+    /// The coordinator's release collects no confirmations.
+    Unsupported,
+    /// The request has failed, for this reason.
+    Failed(String),
+}
+
+impl Receipt {
+    async fn collect(connection: &Connection, revoked: &RevokeTokenResponse) -> Self {
+        if revoked.signed.is_empty() {
+            return Self::Unsupported;
+        }
+        match connection.confirm_revocation(revoked).await {
+            Ok(response) => Self::Collected(response),
+            Err(error) => Self::Failed(error.to_string()),
+        }
+    }
+
+    fn confirmations(&self) -> Option<Confirmations<'_>> {
+        let Self::Collected(response) = self else { return None };
+        Some(Confirmations {
+            nodes: response.nodes,
+            enforced: response.enforced,
+            missing: &response.missing,
+            unreachable: &response.unreachable,
+        })
+    }
+
+    fn lacks_confirmations(&self) -> bool {
+        match self {
+            Self::Collected(response) => !response.missing.is_empty(),
+            Self::Unsupported => false,
+            Self::Failed(_) => true,
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Collected(response) => {
+                format!("enforced on {} of {} nodes\n", response.enforced, response.nodes)
+                    + &unconfirmed(&response.missing)
+                    + &unreachable(&response.unreachable)
+            }
+            Self::Unsupported => {
+                "this coordinator's release collects no confirmations; the members learn of it by gossip\n"
+                    .to_owned()
+            }
+            Self::Failed(reason) => {
+                format!("could not collect confirmations: {reason}; the members learn of it by gossip\n")
+            }
+        }
+    }
 }
 
 fn time(at: &Option<Timestamp>) -> Option<String> {
@@ -78,22 +158,74 @@ fn before(text: &str) -> Result<i64, String> {
 /// Runs the verb.
 pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Output) -> Outcome {
     let request = RevokeTokenRequest { what: Some(revocation_target(args, session)?) };
-    let revoke = async |connection: &Connection| connection.revoke_token(request.clone()).await;
-    let info = session.at_coordinator_without_token(output, revoke).await?;
+    // A token that is passed in full has no name to misspell.
+    let has_name = args.subject.is_some() || args.jti.is_some();
+    let revoke = async |connection: &Connection| {
+        let revoked = connection.revoke_token(request.clone()).await?;
+        // From here on, nothing fails the command: the revocation is in force.
+        let receipt = Receipt::collect(connection, &revoked).await;
+        let records = if has_name { read_records(connection).await } else { Ok(Records::default()) };
+        Ok((revoked.revocation.unwrap_or_default(), receipt, records))
+    };
+    let (info, receipt, records) = session.at_coordinator_without_token(output, revoke).await?;
+    let name_check = match &records {
+        Ok(records) => check_name(args, records),
+        Err(_reason) => NameCheck::NoFinding,
+    };
     let body = Revoked {
         what: &info.kind,
         name: &info.name,
         before: time(&info.before),
         expires_at: time(&info.expires_at),
+        confirmations: receipt.confirmations(),
+        similar: name_check.similar(),
     };
-    output.changed(true).object("Revocation", &body, |_| describe_revocation(&info, unix_now()))?;
-    if args.jti.is_some() {
-        output.note(
-            "Nodes keep no list of issued tokens, so p2pctl cannot tell whether one has this id. `p2pctl token inspect` \
-             shows the id of a token.",
-        );
+    output
+        .changed(true)
+        .object("Revocation", &body, |_| describe_revocation(&info, unix_now()) + &receipt.text())?;
+    for gap in describe_gaps(&records) {
+        output.note(&gap);
     }
-    Ok(Exit::Success)
+    if let Some(advice) = name_advice(args, &info.name, &name_check) {
+        output.note(&advice);
+    }
+    let is_in_doubt = receipt.lacks_confirmations() || name_check.similar().is_some();
+    Ok(if is_in_doubt { Exit::Degraded } else { Exit::Success })
+}
+
+/// Looks for the subject or id of `args` in the `records`.
+fn check_name(args: &RevokeArgs, records: &Records) -> NameCheck {
+    if let Some(subject) = &args.subject {
+        let mut known = records.subjects.clone();
+        known.extend(records.tokens.iter().map(|token| token.subject.clone()));
+        return NameCheck::of(subject.as_str(), &known);
+    }
+    let Some(id) = &args.jti else { return NameCheck::NoFinding };
+    NameCheck::of(id, &records.tokens.iter().map(|token| token.id.clone()).collect())
+}
+
+/// What to tell the user if the records lack the revoked `name`.
+fn name_advice(args: &RevokeArgs, name: &str, check: &NameCheck) -> Option<String> {
+    let (noun, flag) = if args.subject.is_some() { ("subject", "--subject") } else { ("token", "--jti") };
+    match check {
+        NameCheck::NoFinding => None,
+        NameCheck::Unknown if args.subject.is_some() => {
+            Some(format!("No subject {name} is on record; check the spelling."))
+        }
+        NameCheck::Unknown => Some(format!(
+            "No token {name} is on record; check the id. Tokens that are valid for an hour or less have no record."
+        )),
+        NameCheck::Similar(similar) => {
+            // A value that begins with a hyphen would pass for an option.
+            let separator = if similar.starts_with('-') { '=' } else { ' ' };
+            let before = args.before.map(|time| format!(" --before {}", rfc3339(time))).unwrap_or_default();
+            Some(format!(
+                "No {noun} {name} is on record, but {similar} is. If you meant that {noun}, run `p2pctl token revoke \
+                 {flag}{separator}{}{before}`",
+                quoted(similar)
+            ))
+        }
+    }
 }
 
 /// The tokens to revoke. Exactly one of the three options must select them, so that no option is silently ignored.

@@ -35,6 +35,8 @@ pub struct NewToken {
     pub replace: bool,
     /// The admin who creates it.
     pub created_by: SpiffeId,
+    /// When that admin's certificate was issued, Unix seconds; `None` at the node's socket.
+    pub creator_certified_at: Option<u64>,
 }
 
 impl NewToken {
@@ -146,6 +148,7 @@ impl Enrolment {
             created_at: now.as_secs(),
             expires_at: expires.as_secs(),
             created_by: new.created_by.to_string(),
+            creator_certified_at: new.creator_certified_at,
             revoked: false,
             used: Vec::new(),
             lost_uses: Vec::new(),

@@ -20,7 +20,7 @@ use p2p_gossip::engine::View;
 use p2p_identity::{TokenId, UnixTime};
 use p2p_proto::v1::{Revocation, revocation::What};
 use p2p_transport::error::Fault;
-use p2p_types::NodeId;
+use p2p_types::{NodeId, SpiffeId};
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
@@ -132,7 +132,7 @@ impl Replication {
     /// The token, with the uses and the revocation that only the revocation log has.
     pub(super) fn merged(&self, token: &StoredToken) -> StoredToken {
         let mut entries = self.revocations.join_token_entries(&prefix(token));
-        let revoked = entries.remove(REVOKED) || token.revoked;
+        let revoked = entries.remove(REVOKED) || token.revoked || self.is_revoked_with_creator(token);
         for used in &token.used {
             entries.remove(&use_entry(used));
         }
@@ -140,6 +140,14 @@ impl Replication {
         let lost_uses =
             entries.iter().filter_map(|entry| Some(super::sanitize(entry.split_once(' ')?.1))).collect();
         StoredToken { revoked, lost_uses, ..token.clone() }
+    }
+
+    /// Whether the token was revoked together with the admin who created it.
+    fn is_revoked_with_creator(&self, token: &StoredToken) -> bool {
+        let Ok(creator) = token.created_by.parse::<SpiffeId>() else { return false };
+        // The certificate's time also covers a token that was created here before the revocation arrived.
+        let certified_at = token.creator_certified_at.unwrap_or(token.created_at);
+        self.revocations.has_revoked_tokens_of(&creator.name, certified_at)
     }
 
     /// Appends the `missing` entries of a token. A failure is only logged: the store has the change, and the next start tries

@@ -98,6 +98,7 @@ fn plain() -> NewToken {
         uses: 0,
         replace: false,
         created_by: "spiffe://shop/admin/alice".parse().unwrap(),
+        creator_certified_at: None,
     }
 }
 
@@ -410,6 +411,7 @@ async fn tokens_are_bounded_and_void_tokens_are_removed_first() {
         created_at: 0,
         expires_at,
         created_by: String::new(),
+        creator_certified_at: None,
         revoked: false,
         used: Vec::new(),
         lost_uses: Vec::new(),
