@@ -49,7 +49,9 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
     let tokens = TokenStore::load(&directory)?;
     let (signers, known_signers) = SignerFile::load(&directory)?;
     // A node that has signed or verified tokens has stored revocations before, so a missing list means that they were lost.
-    let has_run = tokens.has_signed() || !known_signers.is_empty() || has_start_mark(config);
+    // The same holds for the cluster of a restored CA.
+    let has_run =
+        tokens.has_signed() || !known_signers.is_empty() || has_start_mark(config) || has_restored_ca(config);
     check_owner(config)?;
     let (revocation_writer, stored_revocations) =
         RevocationWriter::open(&directory, &config.jwt_blacklist_file, has_run)?;
@@ -82,6 +84,10 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
 fn has_start_mark(config: &Config) -> bool {
     let files = IdentityFiles::of(config);
     start_mark::path(&files.cert).exists() && (files.cert.exists() || files.ca_key.exists())
+}
+
+fn has_restored_ca(config: &Config) -> bool {
+    config.coordinator_mode && p2p_persist::marks::is_ca_restored(&IdentityFiles::of(config).ca_key)
 }
 
 /// Fails if the state directory is another node's. Blocks.

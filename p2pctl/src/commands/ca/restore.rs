@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 const MAX_BACKUP_LEN: u64 = 4 * 1024 * 1024;
 
 /// What the restored coordinator waits for, and how to end the wait.
-const REVOCATIONS_NOTE: &str = "The backup has no revocations. Until a member has sent them, a new node that `p2pctl init` sets up \
+const REVOCATIONS_NOTE: &str = "The backup has no revocations. Until a member has sent them, a new coordinator \
     with this CA accepts no admin certificate and no access token; root can use its socket. If no member is left, start the node \
     once with `p2p-node --accept-state-loss`, which lets revoked admins, tokens and hosts in again. docs/backup.md has the commands, \
     under \"Revocations on disk were damaged\".";
@@ -37,7 +37,7 @@ const REVOCATIONS_NOTE: &str = "The backup has no revocations. Until a member ha
 /// Before writing any file, p2pctl checks the passphrase and that the key matches the certificate. An
 /// existing CA is never overwritten.
 ///
-/// The backup has no revocations. A new node that `p2pctl init` sets up with this CA therefore rejects admin
+/// The backup has no revocations. A new coordinator with this CA therefore rejects admin
 /// certificates and access tokens until another member has sent them.
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -7,7 +7,6 @@ use p2p_identity::{
     AdminRequest, BootstrapPolicy, ExpectedIdentity, IdentityError, IdentityFiles, NodeIdentity, San,
     UnixTime, enrolled, ensure, inspect, issue_admin,
 };
-use p2p_persist::marks;
 use p2p_types::{ClusterId, NodeId, SpiffeId};
 use std::{
     fs::{self, File},
@@ -56,18 +55,6 @@ pub(super) fn cluster_of_ca(files: &IdentityFiles) -> Option<ClusterId> {
 /// Whether this host has a CA, as after `ca restore`.
 pub(super) fn ca_exists(files: &IdentityFiles) -> bool {
     files.ca_cert.exists() && files.ca_key.exists()
-}
-
-/// If the CA was restored, marks that the node has run. A node without a list of revocations then knows that it has lost the
-/// list, and waits for a member to send it. A node that still has its list is not affected.
-pub(super) fn mark_run_if_restored(files: &IdentityFiles) -> Result<(), Failure> {
-    if !marks::is_ca_restored(&files.ca_key) {
-        return Ok(());
-    }
-    p2p_identity::start_mark::set(&files.cert).map_err(|error| {
-        let mark = p2p_identity::start_mark::path(&files.cert);
-        Failure::other(format!("cannot write {}: {error}", mark.display()))
-    })
 }
 
 /// The content of a new cluster's certificates.

@@ -84,9 +84,6 @@ async fn set_up(args: &InitArgs, setup: &mut Setup<'_>) -> Outcome {
         Some(identity) => setup.keep_certificates(identity, &settings, owners)?,
         None => create_certificates(args, setup, &settings, &cluster, owners).await?,
     }
-    if !setup.steps.dry_run() {
-        certificates::mark_run_if_restored(&files)?;
-    }
 
     // 3. The configuration, and the node itself.
     setup.write_configuration(&settings, owners)?;

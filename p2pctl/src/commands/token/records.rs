@@ -50,13 +50,8 @@ impl Records {
     }
 }
 
-/// Fetches the records through one coordinator, which asks the others. Fails if that coordinator is unreachable, or runs a
-/// release that stores no records.
-pub(crate) async fn fetch(session: &Session<'_>, output: &Output) -> Result<Records, Failure> {
-    Ok(Records::merge(fetch_lists(session, output).await?))
-}
-
-/// Like [`fetch`], with the list of each coordinator as it was sent.
+/// Fetches the list of each coordinator through one coordinator, which asks the others. Fails if that coordinator is unreachable,
+/// or runs a release that stores no records.
 pub(crate) async fn fetch_lists(session: &Session<'_>, output: &Output) -> Result<Vec<TokenList>, Failure> {
     let list = async |connection: &Connection| connection.list_tokens().await;
     session.at_coordinator_without_token(output, list).await.map_err(|failure| {
