@@ -194,6 +194,8 @@ follow docs/backup.md#the-first-coordinator-is-gone
 await c-1 'w-1 worker alive' p2pctl cluster nodes
 
 echo "==> a database"
+# The guide expects that only its own host announces this service.
+on w-1 p2pctl services deregister shop.Stock --yes
 make db-1 6
 make web-1 7
 for host in db-1 web-1; do boot $host; done

@@ -41,10 +41,13 @@ def test_an_admin_is_revoked_with_her_tokens_and_a_namesake_is_not(new_cluster):
         return re.findall(r"valid|revoked", cluster.p2pctl("cluster", "join-token", "list").lower())
 
     parent = issue_as_ann()
-    child = cluster.p2pctl(f"--token={parent}", "token", "issue", "--subject=job", f"--scope={LIST_NODES}")
+    child = cluster.p2pctl(f"--token={parent}", "token", "issue", "--subject=job", "--ttl=2h", f"--scope={LIST_NODES}")
     assert as_admin(cluster, node, "ann", "cluster join-token create --node spare").returncode == 0
     misspelt = cluster.attempt("certs", "revoke", "--admin=anne")
     assert misspelt.returncode == 6 and "p2pctl certs revoke --admin ann`" in misspelt.stderr
+
+    wrong_command = cluster.attempt("token", "revoke", "--subject=ann")
+    assert wrong_command.returncode == 6 and "p2pctl certs revoke --admin ann`" in wrong_command.stderr
 
     assert "stay valid" in cluster.p2pctl("certs", "revoke", "--admin=ann", "--keep-tokens")
     assert [status(node, parent), status(node, child)] == [200, 200]

@@ -55,8 +55,13 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
     check_owner(config)?;
     let (revocation_writer, stored_revocations) =
         RevocationWriter::open(&directory, &config.jwt_blacklist_file, has_run)?;
-    let records =
-        if config.coordinator_mode { Some(RecordStore::load(&directory, unix_now())) } else { None };
+    let records = if !config.coordinator_mode {
+        None
+    } else if stored_revocations.incomplete {
+        Some(RecordStore::load_after_loss(&directory, unix_now()))
+    } else {
+        Some(RecordStore::load(&directory, unix_now()))
+    };
     let anchors = AnchorsFile::load(&directory)?;
     let rotation = RotationFile::load(&directory)?;
     let services = ServiceFile::load(&directory, &config.service_state_file)?;

@@ -6,7 +6,7 @@ use prost::Message as _;
 use std::{fs::OpenOptions, os::unix::fs::OpenOptionsExt as _, path::Path};
 
 /// The journal's name in the state directory.
-pub(super) const FILE: &str = "token_records.journal";
+pub const FILE: &str = "token_records.journal";
 /// An empty file that tells the next start that the journal lacks entries. A full disk usually still takes an empty file.
 const UNSAVED_MARK: &str = "token_records_unsaved";
 

@@ -18,6 +18,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use file::FILE;
+
 use crate::token::{NewAccessToken, admin_of, issuer::IssuedToken};
 use file::RecordFile;
 use p2p_persist::StateDirectory;
@@ -142,6 +144,17 @@ impl RecordStore {
     /// Reads the records in `directory`, without those that are obsolete at the Unix time `now`. Blocks.
     pub fn load(directory: &StateDirectory, now: i64) -> Arc<Self> {
         let (file, contents) = RecordFile::open(directory);
+        Self::with_contents(file, contents, now)
+    }
+
+    /// [`Self::load`] for a node that has lost other state, such as a restored coordinator. If it has no records, it has lost them.
+    pub fn load_after_loss(directory: &StateDirectory, now: i64) -> Arc<Self> {
+        let (file, mut contents) = RecordFile::open(directory);
+        contents.has_lost_entries |= contents.entries.is_empty();
+        Self::with_contents(file, contents, now)
+    }
+
+    fn with_contents(file: RecordFile, contents: file::Contents, now: i64) -> Arc<Self> {
         let mut state = StoreState { journal_len: contents.entries.len(), ..StoreState::default() };
         for entry in contents.entries {
             state.table.apply(entry);

@@ -32,6 +32,18 @@ fn add_here(store: &RecordStore, id: &str) {
     store.write_all_due();
 }
 
+#[test]
+fn a_node_that_has_lost_its_state_does_not_take_an_empty_list_for_complete() {
+    for has_record in [false, true] {
+        let (_home, directory) = state_directory();
+        if has_record {
+            add_here(&RecordStore::load(&directory, 0), "1f");
+        }
+        drop(RecordStore::load_after_loss(&directory, 0));
+        assert_eq!(list(&RecordStore::load(&directory, 0), 0).is_incomplete, !has_record);
+    }
+}
+
 #[tokio::test]
 async fn records_survive_a_restart_until_a_week_after_expiry() {
     let (_home, directory) = state_directory();

@@ -84,10 +84,13 @@ pub(super) fn socket(path: &Path) -> io::Result<()> {
 pub(super) fn directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     owner::check_links(&path.join("lock"))?;
-    // Journals are written in place, too. A start moves a journal aside if it is a symbolic link.
+    // Journals are written in place, too. A start moves a journal aside if it is a symbolic link. It replaces the
+    // records of tokens if it cannot write them.
     let files = fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut journals = files.filter(|path| {
-        path.extension().is_some_and(|extension| extension == "journal") && !path.is_symlink()
+        path.extension().is_some_and(|extension| extension == "journal")
+            && !path.is_symlink()
+            && !path.ends_with(p2p_auth::records::FILE)
     });
     journals.try_for_each(|journal| owner::check_links(&journal))?;
     writable_directory(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path))

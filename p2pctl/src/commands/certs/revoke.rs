@@ -100,6 +100,10 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
     for gap in &gaps {
         output.note(gap);
     }
+    // A coordinator of that release gives no records.
+    if receipt.tokens_revoked && !gaps.is_empty() {
+        output.note("A coordinator that still runs 0.11.0 accepts the admin's join tokens; revoke them with `cluster join-token revoke`.");
+    }
     let is_too_old = !args.keep_tokens && !receipt.tokens_revoked;
     if is_too_old {
         output.note(

@@ -168,9 +168,10 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
         Ok((revoked.revocation.unwrap_or_default(), receipt, records))
     };
     let (info, receipt, records) = session.at_coordinator_without_token(output, revoke).await?;
+    let admin = records.as_ref().ok().and_then(|records| admin_instead(args, records));
     let name_check = match &records {
-        Ok(records) => check_name(args, records),
-        Err(_reason) => NameCheck::NoFinding,
+        Ok(records) if admin.is_none() => check_name(args, records),
+        Ok(_) | Err(_) => NameCheck::NoFinding,
     };
     let body = Revoked {
         what: &info.kind,
@@ -189,16 +190,26 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
     if let Some(advice) = name_advice(args, &info.name, &name_check) {
         output.note(&advice);
     }
-    let is_in_doubt = receipt.lacks_confirmations() || name_check.similar().is_some();
+    if let Some(admin) = admin {
+        output.note(&format!(
+            "No subject {admin} is on record, but an admin is. To remove that admin, run `p2pctl certs revoke --admin {}`",
+            quoted(admin)
+        ));
+    }
+    let is_in_doubt = receipt.lacks_confirmations() || name_check.similar().is_some() || admin.is_some();
     Ok(if is_in_doubt { Exit::Degraded } else { Exit::Success })
+}
+
+/// The subject of `args`, if the `records` know it only as the name of an admin.
+fn admin_instead<'a>(args: &'a RevokeArgs, records: &Records) -> Option<&'a str> {
+    let name = args.subject.as_ref()?.as_str();
+    if records.admins.contains(name) && !records.subjects.contains(name) { Some(name) } else { None }
 }
 
 /// Looks for the subject or id of `args` in the `records`.
 fn check_name(args: &RevokeArgs, records: &Records) -> NameCheck {
     if let Some(subject) = &args.subject {
-        let mut known = records.subjects.clone();
-        known.extend(records.tokens.iter().map(|token| token.subject.clone()));
-        return NameCheck::of(subject.as_str(), &known);
+        return NameCheck::of(subject.as_str(), &records.subjects);
     }
     let Some(id) = &args.jti else { return NameCheck::NoFinding };
     NameCheck::of(id, &records.tokens.iter().map(|token| token.id.clone()).collect())
