@@ -73,6 +73,7 @@ const KINDS: &[(&str, &str)] = &[
     ("services stats", "`ServiceStats`"),
     ("token inspect", "`AccessTokenInspection`"),
     ("token issue", "`AccessToken`"),
+    ("token list", "`TokenList`"),
     ("token revocations", "`RevocationList`"),
     ("token revoke", "`Revocation`"),
     ("token rules", "`ExchangeRuleList`"),

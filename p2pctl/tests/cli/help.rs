@@ -122,7 +122,7 @@ fn a_name_that_is_nearly_right_gets_the_right_one() {
         // Without a similar one, all of the group.
         (
             "token create",
-            "tip: the subcommands of token are issue, exchange, rules, inspect, revoke, revocations\n",
+            "tip: the subcommands of token are issue, exchange, rules, list, inspect, revoke, revocations\n",
         ),
         ("cluster create", "tip: the subcommands of cluster are nodes, "),
         ("create cluster", "unrecognized subcommand 'create'\n\nUsage"),

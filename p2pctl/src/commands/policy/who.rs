@@ -37,7 +37,7 @@ const ANY_NODE: &str = "any node";
 #[command(after_help = "\
 Examples:
   p2pctl policy who db.orders
-  p2pctl policy who db.orders --at 12
+  p2pctl policy who db.orders --at 1
   p2pctl policy who --file config/policy.yaml
   p2pctl policy who --workload shop -o json")]
 pub(crate) struct WhoArgs {
