@@ -52,6 +52,8 @@ class Site:
 
     def received(self):
         """What the server has got, once a later line of an allowed user has arrived."""
+        # That user's client closes at once, so only the table identifies it.
+        wait_for(lambda: "p2p_host" in self.web.run("nft list tables"), "the table is loaded", interval=0.2)
         barriers = self.server.output().count("barrier")
         self.web.run(f"{SHORT_LIVED} send logs.p2p.internal 514 1 barrier")
         self.server.await_output("barrier", times=barriers + 1)
@@ -94,7 +96,6 @@ def test_a_container_cannot_forge_the_mark_of_a_user_even_without_the_table(host
     site.send("wiki", "forged")
     site.web.run("nft flush ruleset")
     site.send("wiki", "forged")
-    wait_for(lambda: "p2p_host" in site.web.run("nft list tables"), "the table returns", interval=0.2)
     assert "forged" not in site.received()
 
 
@@ -115,5 +116,4 @@ def test_another_machine_that_routes_names_to_the_host_gets_nothing(hosts):
     site.send("neighbour", "neighbour")
     site.web.run("nft flush ruleset")
     site.send("neighbour", "neighbour")
-    wait_for(lambda: "p2p_host" in site.web.run("nft list tables"), "the table returns", interval=0.2)
     assert "neighbour" not in site.received()
