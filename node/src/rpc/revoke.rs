@@ -80,7 +80,7 @@ pub(super) fn unreachable_members(local: &LocalNode) -> Vec<String> {
 }
 
 /// The entry that revokes the access tokens and join tokens that stem from the certificates of `admin` from `before` a Unix time.
-/// It never expires, since a coordinator that is cut off may go on issuing such tokens for any time.
+/// The entry never expires, since a coordinator that is cut off may go on issuing such tokens for any time.
 pub(super) fn admin_tokens_entry(admin: &NodeId, before: u64) -> Revocation {
     let revocation = SubjectRevocation { subject: admin_subject(admin).to_string(), before };
     Revocation { expires_at: 0, what: Some(What::Subject(revocation)) }

@@ -32,12 +32,12 @@ impl KeptSettings {
     /// Fails if a kept setting is among those that `id` would lose. The fault carries all of `dropped`, so that the caller can
     /// restore the harmless settings, too.
     pub(super) fn check(&self, id: &UpstreamId, dropped: &BTreeMap<String, String>) -> Result<(), Fault> {
-        let kept: Vec<&String> = dropped.keys().filter(|key| self.includes(key)).collect();
-        if kept.is_empty() {
+        let lost: Vec<&String> = dropped.keys().filter(|key| self.includes(key)).collect();
+        if lost.is_empty() {
             return Ok(());
         }
         let message =
-            format!("{id} would lose {}; repeat each setting, or confirm its loss", first_few(kept));
+            format!("{id} would lose {}; repeat each setting, or confirm its loss", first_few(lost));
         let json = serde_json::to_string(dropped).map_err(Fault::internal)?;
         let metadata = Some(Box::new((DROPPED_SETTINGS, json)));
         Err(Fault { metadata, ..Fault::new(Reason::Precondition, message) })
