@@ -139,15 +139,10 @@ async fn the_token_of_a_slot_is_checked_for_every_call() {
     assert!(is_ok(&response_with(String::new()).await));
 
     pair.client.revoke(What::Token(token)).await.unwrap();
-    let revoked = async {
-        loop {
-            let response = response_with(String::new()).await;
-            if !is_ok(&response) {
-                return response;
-            }
-        }
-    };
-    let refusal = tokio::time::timeout(TIMEOUT, revoked).await.expect("the revocation arrives");
+    let revoked = async { while is_ok(&response_with(String::new()).await) {} };
+    tokio::time::timeout(TIMEOUT, revoked).await.expect("the revocation arrives");
+    // The revocation may have cut that call in its trailers. The next call is refused before it starts.
+    let refusal = response_with(String::new()).await;
     assert!(String::from_utf8_lossy(&refusal.headers).contains("revoked"), "{refusal:?}");
 }
 
