@@ -1,6 +1,10 @@
 //! What `allow`, `disallow` and `default` share: reading the policy, storing the edit, and printing it.
 
-use super::{apply::report, diff::between, findings};
+use super::{
+    apply::{current_at_coordinator, report},
+    diff::between,
+    findings,
+};
 use crate::{
     commands::config::file::FileOption,
     error::{Exit, Failure},
@@ -8,7 +12,6 @@ use crate::{
     session::{Session, WAITING},
 };
 use clap::Args;
-use p2p_client::Connection;
 use p2p_proto::v1::{ApplyPolicyRequest, GetPolicyRequest, PolicyInfo};
 use p2pctl_edit::policy::Draft;
 use serde::Serialize;
@@ -118,16 +121,7 @@ impl EditOptions {
         output: &Output,
         edit: impl AsyncFn(&mut Draft) -> Result<(), Failure>,
     ) -> Result<(Draft, Exit), Failure> {
-        let read_at_coordinator = async |connection: &Connection| {
-            let policy = connection.policy(GetPolicyRequest::default()).await?;
-            // Without TLS, no certificate proves the role. Only coordinators respond to a request for the history, so that
-            // request fails at a worker.
-            if connection.endpoint().is_plain() && !policy.from_coordinator {
-                connection.policy_history().await?;
-            }
-            Ok((connection.clone(), policy))
-        };
-        let (coordinator, mut before) = session.at_coordinator(output, read_at_coordinator).await?;
+        let (coordinator, mut before) = current_at_coordinator(session, output).await?;
         let read = async || session.response(coordinator.policy(GetPolicyRequest::default())).await;
         for conflicts in 0..MAX_CONFLICTS {
             if conflicts > 0 {
