@@ -13,6 +13,7 @@ from harness.process import wait_for
 
 from .support.node_pair import start_pair
 from .support.server import serve_http
+from .support.ui import await_texts, open_page, view_token
 from .support.web_client import get
 
 # Makes the page's requests for a path never end, or fail.
@@ -20,12 +21,13 @@ BREAK = """const [path, how] = arguments;
 window.realFetch ??= fetch;
 const broken = () => (how === "late" ? new Promise(() => {}) : Promise.resolve(new Response("", {status: 500})));
 window.fetch = (url, options) => (url.startsWith(path) ? broken() : realFetch(url, options));"""
+FILTER = """const field = document.querySelector("#service-filter");
+field.value = arguments[0];
+field.dispatchEvent(new Event("input"));"""
+DENIALS = """const rows = [...document.querySelectorAll("#denials tbody tr")];
+return rows.map((row) => [...row.cells].map((cell) => cell.textContent));"""
 # The verdict changes within 15 s; a busy machine gets more.
 VERDICT_TIMEOUT = 40
-
-
-def await_texts(browser, selector, *texts):
-    wait_for(lambda: all(text in (browser.text(selector) or "") for text in texts), f"{selector}: {texts}", 60, 0.5)
 
 
 @pytest.mark.smoke
@@ -74,12 +76,11 @@ def test_the_page_displays_the_services_of_lost_hosts(new_cluster, stack):
     expect_texts("#services .alive", "2 of 2")
     expect_texts("#health", "healthy")
 
-    # A planned stop degrades nothing, but the page no longer calls the whole cluster healthy.
+    # A planned stop degrades nothing.
     spare.stop()
     expect_texts("#lead", "1 stopped")
     expect_texts("#services .alive", "1 of 2")
-    expect_texts("#health.healthy ~ #seen", "entry")
-    assert browser.text("#health") is None
+    assert browser.text("#health") == "healthy"
 
     spare = pair.mesh.start_again("spare")
     expect_texts("#services .alive", "2 of 2")
@@ -94,13 +95,7 @@ def test_the_page_displays_the_services_of_lost_hosts(new_cluster, stack):
 
 @pytest.fixture
 def page(pair, stack):
-    """A browser that shows the healthy cluster to a token with --view."""
-    token = pair.cluster.p2pctl("token", "issue", "--subject=oncall", "--view")
-    browser = stack.enter_context(Browser())
-    browser.look(1280, 860)
-    browser.open(f"https://localhost:{pair.entry.port}/ui#token={token}")
-    await_texts(browser, "#health", "healthy")
-    return browser
+    return open_page(pair, stack)
 
 
 def await_unknown(browser):
@@ -169,6 +164,41 @@ def test_denials_name_their_entry_node_and_reason(pair, page, stack):
     await_texts(page, "#denials", *reasons)
     page.click("#services [data-service=db]")
     await_texts(page, "#detail", "1 denied", *reasons)
+
+
+def test_each_entry_node_of_denials_has_a_row_that_the_filter_finds(new_cluster, stack):
+    pair = start_pair(new_cluster("entry", "provider", "edge"))
+    pair.mesh.start("edge", {"labels": {"team": "billing"}})
+    page = open_page(pair, stack)
+    register(pair, "db")
+    pair.cluster.p2pctl("policy", "allow", "other", "--workload=cron", "--nodes=entry,edge", "--providers=provider")
+    for node, calls in ("entry", 1), ("edge", 2):
+        pair.mesh.await_state(node, "db")
+        port = pair.mesh.listen(node, "db", "--workload=cron")
+        for _ in range(calls):
+            stack.enter_context(socket.socket()).connect_ex(("127.0.0.1", port))
+
+    def denials(words):
+        page.run(FILTER, words)
+        rows = page.run(DENIALS)
+        return [(reason.partition(":")[0], calls) for _, _, calls, reason in rows]
+
+    at_edge, at_entry = ("at edge", "2"), ("at entry", "1")
+    wait_for(lambda: denials("") == [at_edge, at_entry], "a row for each entry node", interval=0.5)
+    assert denials("cron") == [at_edge, at_entry]
+    assert denials("entry") == [at_entry]
+    assert denials("cron team=billing") == [at_edge]
+    assert "db" in page.text("#services") and "cron" in page.text("#graph")
+    assert denials("nobody") == []
+
+
+def test_the_root_and_a_trailing_slash_lead_to_the_page(pair, stack):
+    browser = stack.enter_context(Browser())
+    origin = f"https://localhost:{pair.entry.port}"
+    for path in "/", "/ui/":
+        browser.open(f"{origin}{path}#token={view_token(pair)}")
+        await_texts(browser, "#health", "healthy")
+        assert browser.run("return location.href") == f"{origin}/ui"
 
 
 def test_long_names_wrap(pair, page, tmp_path):

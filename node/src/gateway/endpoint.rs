@@ -1,12 +1,13 @@
 //! The endpoints: their paths, classes, access and media types. An endpoint is a path that the node serves itself over plain
 //! HTTP. The stack limits and authorizes a request for it like a call of an equivalent gRPC method.
 
-use super::{HTML, JSON, OPEN_METRICS, TEXT};
+use super::{HTML, JSON, OPEN_METRICS, TEXT, ui};
 use crate::rpc;
-use http::Method;
+use http::{Method, Request};
 use p2p_proxy::limit::RateClass;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::MethodPath;
+use tonic::body::Body;
 
 /// The response to plain HTTP on the path of a method.
 const CALL_BY_GRPC: &str = "this is the path of a method; POST to it with application/json or application/proto (Connect), \
@@ -54,6 +55,14 @@ impl Endpoint {
         ("/openapi.json", Self::OpenApi),
         ("/ui", Self::Ui),
     ];
+
+    /// The endpoint that responds to `request`.
+    pub(crate) fn of_request(request: &Request<Body>) -> Result<Self, Fault> {
+        if ui::is_near_miss(request) {
+            return Ok(Self::Ui);
+        }
+        Self::resolve(request.uri().path())
+    }
 
     /// The endpoint of a path.
     pub fn resolve(path: &str) -> Result<Self, Fault> {

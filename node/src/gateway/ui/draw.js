@@ -21,7 +21,7 @@ function svg(tag, attributes, ...children) {
 
 // Shows `children` in `where`. Existing elements are updated in place, to keep the selection, focus and scroll position.
 function put(where, ...given) {
-  const held = where.contains(document.activeElement) && document.activeElement.dataset.node;
+  const held = where.contains(document.activeElement) && selectorOf(document.activeElement);
   const children = given.filter((child) => child !== undefined);
   children.forEach((child, at) => {
     const there = where.childNodes[at];
@@ -31,9 +31,15 @@ function put(where, ...given) {
   });
   while (where.childNodes.length > children.length) where.lastChild.remove();
   // The row may have moved.
-  if (held && document.activeElement?.dataset.node !== held) {
-    where.querySelector(`[data-node="${CSS.escape(held)}"]`)?.focus({ preventScroll: true });
-  }
+  if (held && !document.activeElement?.matches(held)) where.querySelector(held)?.focus({ preventScroll: true });
+}
+
+// A selector for the control of the same node, service, filter or kind of finding as `control`, if it has one.
+function selectorOf(control) {
+  const { check } = control.parentElement.dataset;
+  if (check) return `[data-check="${CSS.escape(check)}"] > summary`;
+  const key = ["node", "service", "filter"].find((key) => control.dataset[key]);
+  return key && `[data-${key}="${CSS.escape(control.dataset[key])}"]`;
 }
 
 function merge(there, fresh) {
@@ -46,11 +52,11 @@ function merge(there, fresh) {
 const count = (value) => value.toLocaleString("en");
 const plural = (many, one, more = `${one}s`) => `${count(many)} ${many === 1 ? one : more}`;
 
-// Three digits at most: 0.4, 12, 1.3k, 20M.
+// Two or three digits, and so within 5 %: 0.25, 12, 1.3k, 20M.
 function short(value, none = "–") {
   if (value === undefined) return none;
   const [scaled, unit] = value >= 1e9 ? [value / 1e9, "G"] : value >= 1e6 ? [value / 1e6, "M"] : value >= 1e3 ? [value / 1e3, "k"] : [value, ""];
-  return `${scaled >= 10 || scaled === 0 ? Math.round(scaled) : Number(scaled.toFixed(scaled < 0.1 ? 2 : 1))}${unit}`;
+  return `${scaled >= 10 || scaled === 0 ? Math.round(scaled) : Number(scaled.toPrecision(2))}${unit}`;
 }
 
 function span(seconds) {
@@ -73,14 +79,14 @@ const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code"
 const state = (word, text = word) => el(`span.state.${word}`, {}, text);
 
 // A table with columns of [title, class, row → cell, sort key if it has one]; `sort` is the current order. Of the rows beyond
-// `limit`, it shows the number.
-function table(where, columns, rows, { sort, limit = Infinity } = {}) {
+// `limit`, it shows the number. `order` compares the rows that remain.
+function table(where, columns, rows, { sort, limit = Infinity, order = () => 0 } = {}) {
   const head = columns.map(([title, kind, , key]) => {
     const by = sort && key && sort.key === key ? (sort.down ? "descending" : "ascending") : undefined;
     const name = sort && key ? el("button", { "data-sort": key }, title) : title;
     return el(`th${kind}`, { scope: "col", "aria-sort": by }, name);
   });
-  const body = rows.slice(0, limit).map((row) => el("tr", {}, ...columns.map(([, kind, cell]) => el(`td${kind}`, {}, ...[cell(row)].flat()))));
+  const body = rows.slice(0, limit).sort(order).map((row) => el("tr", {}, ...columns.map(([, kind, cell]) => el(`td${kind}`, {}, ...[cell(row)].flat()))));
   const omitted = rows.length > limit ? el("caption.omitted", {}, `and ${count(rows.length - limit)} more`) : undefined;
   put(where, el("thead", {}, el("tr", {}, ...head)), el("tbody", {}, ...body), omitted);
 }

@@ -39,8 +39,13 @@ function rate(name, means, from = samples[0], to = samples.at(-1)) {
 // Calls of user services, including generic ones, and Echo.
 const ofUsers = ({ method }) => !/^(p2p|grpc)\./.test(method) || /\/(Call|Echo)$/.test(method);
 
-function learn(text) {
-  const sample = { at: performance.now(), series: read(text) };
+// A sample has the time of its own response, since the statistics of the same round may take seconds longer.
+async function takeSample() {
+  const text = await ask("/metrics");
+  return { at: performance.now(), series: read(text) };
+}
+
+function learn(sample) {
   const started = (of) => sum(of, "process_start_time_seconds");
   // A restarted node begins its counters anew.
   if (samples.length && started(samples[0]) !== started(sample)) samples = curve = [];

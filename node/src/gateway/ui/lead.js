@@ -25,26 +25,26 @@ function shareTile(all, label, troubles) {
 
 function servicesTile() {
   if (!stats) return tile("none", "–", "the health of services is not shown to you");
-  const isServed = ({ instances }) => instances.some((instance) => instance.state === "serving");
-  const isCutOff = stats.findings.some((finding) => finding.check === "cut_off");
   const own = allServices().filter(({ service }) => !service.startsWith("p2p."));
-  return shareTile(own, "services are healthy", [
-    ["down", "down or failing", (it) => isCritical(findingOf(it.service))],
-    ["down", "unreachable from here", (it) => isCutOff && !isServed(it) && it.hasLostHost],
-    ["suspect", "degraded", (it) => findingOf(it.service) || (isServed(it) && it.hasLostHost)],
-    ["suspect", "out of service", (it) => !isServed(it)],
-  ]);
+  return shareTile(own, "services are healthy", SERVICE_TROUBLES);
 }
 
+// The sums of the services' rows.
 function callsTile() {
   if (!stats) return tile("none", "–", "calls are not shown to you");
-  const total = (field) => rowsBy("service").reduce((all, row) => all + row[field], 0);
-  const [calls, failed] = [total("calls"), total("failed")];
-  if (!calls) return tile("none", "0", "calls in the last minute");
-  const denied = rowsBy("service").reduce((all, row) => all + denials(row), 0);
-  const isOutage = failed + denied > 0 && stats.findings.some(isCritical);
-  const label = `of ${plural(calls, "call")} failed in the last minute${denied ? `, ${count(denied)} denied` : ""}`;
-  return tile(isOutage ? "down" : failed ? "suspect" : "alive", percent(failed / calls), label);
+  const total = (of) => rowsBy("service").reduce((all, row) => all + of(row), 0);
+  const calls = total((row) => row.calls);
+  const failed = total((row) => row.failed);
+  const denied = total(denials);
+  const others = total(errorCount) - failed - denied;
+  const affected = new Set([...affectedCallers()].map((row) => row.name)).size;
+  const label = [calls ? `of ${plural(calls, "call")} failed in the last minute` : "calls in the last minute"];
+  if (denied) label.push(`${count(denied)} denied`);
+  if (others > 0) label.push(plural(others, "other error"));
+  if (affected) label.push(`${plural(affected, "caller")} affected by an outage`);
+  const isOutage = affected > 0 || (failed + denied > 0 && stats.findings.some(isCritical));
+  const tone = isOutage ? "down" : failed ? "suspect" : calls ? "alive" : "none";
+  return tile(tone, calls ? percent(shareOf(failed, calls)) : "0", label.join(", "));
 }
 
 function hostsTile() {
@@ -89,6 +89,7 @@ function drawFindings(findings) {
   const rank = ({ check }) => (check === "cut_off" ? 0 : ["node_down", "node_unreachable", "node_absent"].includes(check) ? 1 : 2);
   const entries = [];
   for (const [check, alike] of Map.groupBy(findings.toSorted((a, b) => rank(a) - rank(b)), (finding) => finding.check)) {
+    alike.sort((a, b) => isCritical(b) - isCritical(a) || byName(a.subject, b.subject));
     if (check && alike.length >= GROUP_MIN) entries.push(folded(alike));
     else entries.push(...alike.map((finding) => entry(finding, ...described(finding))));
   }

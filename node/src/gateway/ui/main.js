@@ -51,7 +51,7 @@ async function refresh() {
 async function askForAll() {
   // First, and alone: viewers who may not see the members see nothing.
   const found = await members();
-  const asked = [json("/health?callers&stats"), ifAllowed(ask("/metrics")), ifAllowed(json(`/cluster/events?limit=${EVENTS}`))];
+  const asked = [json("/health?callers&stats"), ifAllowed(takeSample()), ifAllowed(json(`/cluster/events?limit=${EVENTS}`))];
   if (detail?.node) asked.push(ifAllowed(json(`/cluster/events?limit=${EVENTS}&node=${encodeURIComponent(detail.node)}`)));
   return [found, ...(await Promise.all(asked))];
 }
@@ -142,20 +142,23 @@ function show(found, health, metrics, newest, told) {
   });
 }
 
-// `status` is that of the answering node. Only the statistics show whether the cluster's calls work.
-function verdictOf(status) {
+// `status` is that of the answering node. Only the statistics show whether the cluster's calls work. A service is down before
+// it has a finding.
+function verdictOf(status, hasOutage) {
   if (!stats) return "unknown";
-  return stats.degraded ? "degraded" : status;
+  return stats.degraded || hasOutage ? "degraded" : status;
 }
 
 function drawHead({ status, cluster, reasons = [] }) {
   const findings = stats?.findings ?? reasons.map((what) => ({ what }));
+  const hasOutage = rowsBy("service").some(isDown);
+  const verdict = verdictOf(status, hasOutage);
   const title = cluster?.cluster_id ?? "P2P Core";
-  const mark = stats ? findings.length : "?";
+  const mark = stats ? findings.length || (hasOutage && "!") : "?";
   document.title = mark ? `(${mark}) ${title}` : title;
   $("cluster").textContent = title;
-  $("health").textContent = verdictOf(status);
-  $("health").className = findings.some(isCritical) ? "bad" : verdictOf(status);
+  $("health").textContent = verdict;
+  $("health").className = hasOutage || findings.some(isCritical) ? "bad" : verdict;
   $("limited").hidden = stats !== undefined;
   $("seen").textContent = `as ${by} sees it, at ${answered.toLocaleTimeString()}`;
   for (const where of document.querySelectorAll(".by")) where.textContent = by;

@@ -8,7 +8,9 @@
 //! | `figures.js` | rates, from successive samples of `/metrics` |
 //! | `draw.js` | turns values into text and elements |
 //! | `cluster.js` | the members: map, table, details of one |
-//! | `services.js` | the services: table, graph of callers, denied calls, details of one |
+//! | `services.js` | the services: table, denied calls, details of one |
+//! | `filter.js` | which services, callers and denials match the filter |
+//! | `graph.js` | who calls whom |
 //! | `lead.js` | the tiles at the top, and the findings |
 //! | `node.js` | limits, denials and events of the node that serves the page |
 //! | `main.js` | polling, and what is shown when it fails |
@@ -18,11 +20,11 @@
 //! It loads nothing from elsewhere, and its policy names the hashes of its only script and style, so that nothing else runs.
 //! Text never becomes markup.
 
-use super::{accept, gzip};
+use super::{Endpoint, HTML, accept, gzip};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use std::sync::LazyLock;
 use tonic::body::Body;
 
@@ -35,6 +37,8 @@ const SCRIPT: &str = concat!(
     include_str!("draw.js"),
     include_str!("cluster.js"),
     include_str!("services.js"),
+    include_str!("filter.js"),
+    include_str!("graph.js"),
     include_str!("lead.js"),
     include_str!("node.js"),
     include_str!("main.js"),
@@ -68,8 +72,31 @@ fn policy(script: &str) -> String {
     )
 }
 
+/// Whether `request` is meant for the page, but has another path: `/ui/`, or `/` in a browser.
+pub(super) fn is_near_miss(request: &Request<Body>) -> bool {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return false;
+    }
+    match request.uri().path() {
+        "/ui/" => true,
+        // Other clients accept `*/*` at most, and get the list of paths.
+        "/" => accept::names(request.headers(), HTML) && accept::quality(request.headers(), HTML) > 0.0,
+        _ => false,
+    }
+}
+
+/// The page, or a redirect to it. A browser keeps the fragment across the redirect, and so a token in it.
+pub(super) fn respond(request: &Request<Body>) -> Response<Body> {
+    if !is_near_miss(request) {
+        return page(request.headers());
+    }
+    let mut response = super::respond(StatusCode::FOUND, "text/html; charset=utf-8", "");
+    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(Endpoint::Ui.path()));
+    response
+}
+
 /// The page, compressed if the client accepts gzip.
-pub(super) fn respond(headers: &HeaderMap) -> Response<Body> {
+fn page(headers: &HeaderMap) -> Response<Body> {
     let compressed = if accept::takes_gzip(headers) { ASSEMBLED_PAGE.compressed.clone() } else { None };
     let is_compressed = compressed.is_some();
     let text = compressed.unwrap_or_else(|| ASSEMBLED_PAGE.plain.clone());

@@ -1,24 +1,43 @@
-// The services of the whole cluster over the last minute: table, graph of callers, denied calls, and details of one.
+// The services of the whole cluster over the last minute: table, denied calls, and details of one.
 
 // Maximum number of instances named in a service's row.
 const INSTANCES = 4;
-// Maximum number of edges in the graph, and of rows in a table of details. The worst come first.
-const EDGES = 40;
-// The height of a row of the graph, and the usual width of a letter in it, in pixels.
-const LINE = 24;
-const LETTER = 7;
+// Maximum number of rows in the table of denials, and in a table of details.
+const DETAILS = 40;
 // The instance of the calls that have reached none.
 const NOWHERE = "(none)";
 
 const rowsBy = (by, service) => (stats?.rows ?? []).filter((row) => row.by === by && (!service || row.service === service));
-const errorShare = (row) => Object.values(row.errors).reduce((all, many) => all + many, 0) / (row.calls || 1);
+// A call that got no answer has failed, but may have no status.
+const errorCount = (row) => Math.max(row.failed, Object.values(row.errors).reduce((all, many) => all + many, 0));
+const shareOf = (part, calls) => Math.min(1, part / (calls || 1));
 const percent = (share) => (share > 0 && share < 0.01 ? "< 1 %" : `${Math.round(share * 100)} %`);
 const problem = (row, text = row.problem) => state(row.problem === "slow" ? "suspect" : "down", text);
 const denials = (row) => (row.errors.PERMISSION_DENIED ?? 0) + (row.errors.UNAUTHENTICATED ?? 0);
-const isDenied = (row) => row.by === "caller" && row.calls > 0 && denials(row) === row.calls;
+const isDenied = (row) => row.by === "caller" && row.calls > 0 && denials(row) >= row.calls;
 const isExpected = (node) => !node.evicted && (node.state !== "left" || node.absent_at);
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 const isLost = (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id));
+const isDown = (row) => row?.problem === "down";
+const isServed = ({ instances }) => instances.some((instance) => instance.state === "serving");
+const isCutOff = () => stats?.findings.some((finding) => finding.check === "cut_off");
+
+// What can be wrong with a service: [tone, words, test]. The first that applies decides both its row and the tile.
+const SERVICE_TROUBLES = [
+  ["down", "unreachable from here", (it) => it.hasLostHost && !isServed(it) && isCutOff()],
+  ["down", "down or failing", (it) => isDown(it.row) || isCritical(findingOf(it.service))],
+  ["suspect", "degraded", (it) => findingOf(it.service) || (isServed(it) && it.hasLostHost)],
+  ["suspect", "out of service", (it) => !isServed(it)],
+];
+
+// The tone of a service's trouble; undefined if it has none.
+const troubleOf = (service) => SERVICE_TROUBLES.find(([, , applies]) => applies(service))?.[0];
+
+// The rows of the callers whose service is down. A pool's connections stay open, so such a caller may have no failed call.
+function affectedCallers() {
+  const down = new Set(rowsBy("service").filter(isDown).map((row) => row.service));
+  return new Set(rowsBy("caller").filter((row) => down.has(row.service) && row.calls + row.in_flight > 0 && !isDenied(row)));
+}
 
 // Columns for whatever has a row; `of` finds it.
 function figures(of) {
@@ -26,7 +45,7 @@ function figures(of) {
   const statuses = (row) => Object.entries(row.errors).map(([status, many]) => `${status} ${count(many)}`).join(", ");
   return [
     column("Calls/s", ".n.w1", (row) => short(row.calls_per_second)),
-    column("Errors", ".n", (row) => el(row.failed ? "b.bad" : "span", { title: statuses(row) }, percent(errorShare(row)))),
+    column("Errors", ".n", (row) => el(row.failed ? "b.bad" : "span", { title: statuses(row) }, percent(shareOf(errorCount(row), row.calls)))),
     column("p50", ".n.w2", (row) => duration(row.p50_seconds)),
     column("p99", ".n", (row) => duration(row.p99_seconds)),
     ...(stats?.rows.some((row) => row.tcp) ? [column("Bytes/min", ".n.w1", (row) => (row.tcp ? `${short(row.request_bytes + row.response_bytes)}B` : "–"))] : []),
@@ -50,24 +69,9 @@ function allServices() {
   for (const { check, subject: service } of stats?.findings ?? []) {
     if (check === "no_provider" && !found.has(service)) found.set(service, { service, instances: [] });
   }
-  const rank = ({ service }) => (findingOf(service) ? 0 : 1);
-  return [...found.values()].sort((a, b) => rank(a) - rank(b) || (rank(a) && byName(a.service, b.service)));
-}
-
-// The services whose name, or the name of one of whose instances, has each word of the filter.
-function filteredServices() {
-  const asked = $("service-filter").value.toLowerCase().split(/\s+/).filter(Boolean);
-  const matches = ({ service, instances }) => {
-    const names = [service, ...instances.map((instance) => instance.name)].join(" ").toLowerCase();
-    return asked.every((word) => names.includes(word));
-  };
-  return allServices().filter(matches);
-}
-
-// The rows of the callers of those services.
-function filteredCallers() {
-  const shown = new Set(filteredServices().map(({ service }) => service));
-  return rowsBy("caller").filter((row) => shown.has(row.service));
+  // Figures change with every round, so they must not decide the order.
+  const isWell = (it) => !findingOf(it.service) && !isDown(it.row);
+  return [...found.values()].sort((a, b) => isWell(a) - isWell(b) || byName(a.service, b.service));
 }
 
 // Why an instance does not simply serve, and for how long. One without a problem in the statistics is a standby, or drained.
@@ -75,7 +79,7 @@ function instanceState(row) {
   const lasted = row.state_seconds === undefined ? "" : ` for ${span(row.state_seconds)}`;
   if (row.problem) return problem(row, row.problem + lasted);
   const text = row.state.replace("_", " ") + lasted;
-  if (!row.by) return state(row.state, text);
+  if (!row.by || row.state === "excluded") return state(row.state, text);
   const isForgotten = row.state === "draining" && stats.findings.some((it) => it.check === "instance_drained" && it.subject === row.service);
   return state(isForgotten ? "suspect" : "left", text);
 }
@@ -92,13 +96,17 @@ function drawServices() {
   }
   const isWell = (row) => row.state === "serving" && !row.problem;
   const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : instanceState(row));
-  const serving = ({ service, instances, hasLostHost }) => {
-    const well = instances.filter(isWell).length;
-    const tone = { critical: "down", warning: "suspect" }[findingOf(service)?.severity] ?? (!well ? "down" : hasLostHost ? "suspect" : stats ? "alive" : "unknown");
-    return instances.length ? state(tone, `${well} of ${instances.length}`) : "–";
+  const serving = (it) => {
+    const tone = troubleOf(it) ?? (stats ? "alive" : "unknown");
+    return it.instances.length ? state(tone, `${it.instances.filter(isWell).length} of ${it.instances.length}`) : "–";
+  };
+  const affected = Map.groupBy(affectedCallers(), (row) => row.service);
+  const outage = (row) => {
+    const callers = affected.has(row.service) ? `; ${plural(affected.get(row.service).length, "caller")} affected` : "";
+    return el("p", {}, problem(row), el("span.dim", {}, " ", ...withCode(row.why), callers));
   };
   table($("services"), [
-    ["Service", ".id", ({ service }) => el("button.link", { "data-service": service }, service)],
+    ["Service", ".id", ({ service, row }) => [el("button.link", { "data-service": service }, service), isDown(row) ? outage(row) : undefined]],
     [stats ? "Healthy" : "Serving", "", serving],
     ...figures(({ row }) => row),
     ["Instances", ".w2", ({ instances }) => [
@@ -108,18 +116,26 @@ function drawServices() {
   ], services);
 }
 
-// Where a caller's calls were denied, and why.
-const denialOf = ({ denial }) => [`at ${denial.entry_node}: `, ...withCode(denial.reason)];
+// The denials of a caller at each entry node. Those beyond the nodes that the row names have no `entry_node`.
+function denialsOf(row) {
+  const named = row.denials ?? [];
+  const rest = (row.denied ?? 0) - named.reduce((all, denial) => all + denial.calls, 0);
+  return [...named, ...(rest > 0 ? [{ calls: rest }] : [])].map((denial) => ({ ...denial, row }));
+}
+
+const denialText = (denial) => (denial.entry_node ? [`at ${denial.entry_node}: `, ...withCode(denial.reason)] : ["at other nodes"]);
 
 function drawDenials() {
-  const denied = filteredCallers().filter((row) => row.denial).sort((a, b) => b.denied - a.denied);
+  const denied = filteredDenials().sort((a, b) => b.calls - a.calls);
+  const order = (a, b) => byName(a.row.name, b.row.name) || byName(a.row.service, b.row.service)
+    || !a.entry_node - !b.entry_node || byName(a.entry_node, b.entry_node);
   $("denials-section").hidden = !denied.length;
   table($("denials"), [
-    ["Caller", ".id", (row) => row.name],
-    ["Service", ".id", (row) => row.service],
-    ["Denied", ".n", (row) => short(row.denied)],
-    ["Entry node and reason", ".reason", denialOf],
-  ], denied, { limit: EDGES });
+    ["Caller", ".id", ({ row }) => row.name],
+    ["Service", ".id", ({ row }) => row.service],
+    ["Denied", ".n", ({ calls }) => short(calls)],
+    ["Entry node and reason", ".reason", denialText],
+  ], denied, { limit: DETAILS, order });
 }
 
 function drawListeners() {
@@ -138,41 +154,6 @@ function drawListeners() {
     ["Refused", ".n.w1", (row) => short(row.refusals)],
     ["Last refusal", ".reason", ({ last_refusal: last }) => (last ? [ago(last.time), " ago: ", ...withCode(last.reason)] : "–")],
   ], stats.listeners);
-}
-
-// A name in at most `letters` letters. Either of its ends may be what tells it from others.
-function fitted(name, letters) {
-  const bare = name.length > letters ? name.replace(/^workload:/, "") : name;
-  const half = Math.floor((letters - 1) / 2);
-  return bare.length > letters ? `${bare.slice(0, half)}…${bare.slice(-half)}` : bare;
-}
-
-// Callers on the left, services on the right.
-function drawGraph() {
-  const all = filteredCallers();
-  const edges = all.slice(0, EDGES);
-  $("graph-section").hidden = !edges.length;
-  $("graph-omitted").hidden = all.length <= EDGES;
-  $("graph-omitted").textContent = `This leaves out ${count(all.length - EDGES)} of ${count(all.length)} pairs of caller and service, those with the fewest errors. Filter the services to see them.`;
-  const [callers, services] = ["name", "service"].map((key) => [...new Set(edges.map((edge) => edge[key]))].sort(byName));
-  const height = LINE * Math.max(callers.length, services.length);
-  const middle = Math.max(140, Math.min(380, $("graph").clientWidth / 2));
-  // Lines run from `start` to `end`; names are cut to the space beside them.
-  const start = Math.min(280, middle - 32);
-  const [end, letters] = [2 * middle - start, Math.floor((start - 8) / LETTER)];
-  const y = (names, name) => ((names.indexOf(name) + 0.5) * height) / names.length;
-  const label = (names, x, anchor) => (name) =>
-    svg("text", { x, y: y(names, name), "text-anchor": anchor }, fitted(name, letters));
-  const line = (edge) => {
-    const [from, to] = [y(callers, edge.name), y(services, edge.service)];
-    const title = `${edge.name} → ${edge.service}: ${short(edge.calls_per_second)} calls/s${isDenied(edge) ? ", all denied" : edge.problem ? `, ${edge.why}` : ""}`;
-    const kind = isDenied(edge) ? "denied" : !edge.problem ? "" : edge.problem === "slow" ? "suspect" : "down";
-    const width = 1.5 + Math.log10(1 + edge.calls_per_second);
-    return svg("path", { d: `M${start},${from} C${middle},${from} ${middle},${to} ${end},${to}`, class: kind, "stroke-width": width }, svg("title", {}, title));
-  };
-  const denial = (edge) => svg("text", { x: middle, y: (y(callers, edge.name) + y(services, edge.service)) / 2, class: "denial" }, "✕ denied");
-  put($("graph"), svg("svg", { viewBox: `0 0 ${2 * middle} ${height}`, role: "img", "aria-label": "Who calls whom; each service's details list its callers" },
-    ...edges.toReversed().map(line), ...edges.filter(isDenied).map(denial), ...callers.map(label(callers, start - 8, "end")), ...services.map(label(services, end + 8, "start"))));
 }
 
 // The instances of `service`: those that are published, then any other that has had calls. Each has its `row`, if there is one.
@@ -196,27 +177,33 @@ function instanceCell(instance) {
 }
 
 // The name of a caller or a method, with what is wrong with its calls.
-function rowCell(row) {
+function rowCell(row, isAffected) {
   const cell = [row.name];
+  if (isAffected) cell.push(el("p", {}, state("down", "affected"), el("span.dim", {}, " the service is down")));
   if (row.problem) cell.push(el("p", {}, problem(row), el("span.dim", {}, ` ${row.why}`)));
-  if (row.denial) cell.push(el("p", {}, state("down", `${count(row.denied)} denied`), el("span.dim", {}, " ", ...denialOf(row))));
-  else if (isDenied(row)) cell.push(el("p", {}, state("down", "denied")));
+  for (const denial of denialsOf(row)) {
+    cell.push(el("p", {}, state("down", `${count(denial.calls)} denied`), el("span.dim", {}, " ", ...denialText(denial))));
+  }
+  if (!row.denied && isDenied(row)) cell.push(el("p", {}, state("down", "denied")));
   return cell;
 }
 
 function drawService(service) {
-  const part = (title, items, cell, rowOf) => {
+  const part = (title, items, cell, rowOf, isTroubled) => {
     const made = el("table");
-    table(made, [[title, ".id", cell], ...figures(rowOf)], items, { limit: EDGES });
+    const order = (a, b) => isTroubled(b) - isTroubled(a) || byName(a.name, b.name);
+    table(made, [[title, ".id", cell], ...figures(rowOf)], items, { limit: DETAILS, order });
     return made;
   };
+  const affected = affectedCallers();
+  const hasProblem = (row) => Boolean(row.problem);
   const isTroubled = (instance) => instance.name !== NOWHERE && (instance.state !== "serving" || Boolean(instance.problem));
   const instances = instancesOf(service).sort((a, b) => isTroubled(b) - isTroubled(a));
   put($("detail"),
     el("form", { method: "dialog" }, el("h2", { id: "detail-title" }, service), el("button", { "aria-label": "Close" }, "✕")),
-    part("Instance", instances, instanceCell, ({ row }) => row),
-    part("Caller", rowsBy("caller", service), rowCell, (row) => row),
-    part("Method", rowsBy("method", service), rowCell, (row) => row),
-    /^[\w.*-]+$/.test(service) ? el("pre", {}, `p2pctl rpc tap '${service}' --errors`) : undefined,
+    part("Instance", instances, instanceCell, ({ row }) => row, isTroubled),
+    part("Caller", rowsBy("caller", service), (row) => rowCell(row, affected.has(row)), (row) => row, hasProblem),
+    part("Method", rowsBy("method", service), rowCell, (row) => row, hasProblem),
+    /^[\w.*-]+$/.test(service) ? el("pre", {}, `p2pctl services stats '${service}'`) : undefined,
   );
 }

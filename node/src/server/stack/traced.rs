@@ -43,7 +43,7 @@ impl Stack {
         let path = request.uri().path();
         let is_call = is_grpc(request);
         let registered = self.registry.table().methods.get(path).cloned().filter(|_| is_call);
-        let endpoint = if is_call { None } else { Endpoint::resolve(path).ok() };
+        let endpoint = if is_call { None } else { Endpoint::of_request(request).ok() };
         let kind = if is_call {
             RequestKind::of_call(registered.as_deref())
         } else {

@@ -68,6 +68,26 @@ async fn the_page_is_packed_for_browsers_and_refused_to_those_who_take_no_html()
     assert_problem(send(Method::POST, "accept", "*/*").await, 405, "METHOD_NOT_ALLOWED").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_browser_gets_from_the_root_to_the_page() {
+    let Setup { anonymous, .. } = &start().await;
+    for http2 in [false, true] {
+        let http = anonymous.http(http2);
+        let send = async |method: Method, path: &str, accept: &str| {
+            let request = http.request(method, anonymous.url(path)).header("accept", accept);
+            request.send().await.expect("an answer")
+        };
+        for (path, accept) in [("/", "text/html,*/*;q=0.8"), ("/ui/", "text/html"), ("/ui/", "*/*")] {
+            let response = send(Method::GET, path, accept).await;
+            assert_eq!((response.status(), response.url().path()), (StatusCode::OK, "/ui"), "{path}");
+        }
+        for accept in ["*/*", "application/json", "text/html;q=0, */*"] {
+            assert_problem(send(Method::GET, "/", accept).await, 404, "NOT_FOUND").await;
+        }
+        assert_problem(send(Method::POST, "/", "text/html").await, 404, "NOT_FOUND").await;
+    }
+}
+
 /// Sends a GET request with an access token.
 async fn bearing(client: &Client, token: &str, path: &str) -> reqwest::Response {
     client.http(true).get(client.url(path)).bearer_auth(token).send().await.expect("an answer")
