@@ -140,10 +140,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.Stats", json)
         .type_attribute("p2p.v1.StatsRow", json)
         .type_attribute("p2p.v1.Denial", json)
+        .type_attribute("p2p.v1.EntryDenials", json)
+        .field_attribute("p2p.v1.StatsRow.denials", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .field_attribute("p2p.v1.StatsRow.denied", "#[serde(skip_serializing_if = \"crate::json::is_zero\")]")
         .field_attribute("p2p.v1.StatsRow.denial", "#[serde(skip_serializing_if = \"Option::is_none\")]")
         .type_attribute("p2p.v1.Finding", json)
         .field_attribute("p2p.v1.UpstreamInfo.declines", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.excluded", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.standby", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.starting", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
@@ -154,6 +157,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.UpstreamInfo.may_stand_by", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.calls", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.missed_check", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.awaits_response", "#[serde(skip)]")
         .field_attribute(
             "p2p.v1.UpstreamInfo.source_address",
             "#[serde(skip_serializing_if = \"String::is_empty\")]",
@@ -175,6 +179,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.StatsRow.last_success_ms", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_errors", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.durations", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.unanswered", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.earlier_unanswered", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.waiting", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.last_answer_ms", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.is_stalled", "#[serde(skip)]")
+        .field_attribute("p2p.v1.StatsRow.is_last_resort", "#[serde(skip)]")
         .type_attribute("p2p.v1.CallRecord", json)
         .field_attribute("p2p.v1.CallRecord.time", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute(

@@ -80,7 +80,7 @@ def start_nodes(cluster: Cluster, servers: list[int]) -> list[int]:
     for number, server in enumerate(servers):
         provider = cluster.start(f"w{number}").await_ready()
         flags = [f"--upstream=http://127.0.0.1:{server}", "--protocol=http", f"--max-concurrent={SLOTS}"]
-        cluster.p2pctl("services", "register", "work", *flags, at=provider.address)
+        cluster.p2pctl("services", "register", "work", *flags, "--health=tcp", at=provider.address)
     workload = "--workload=app", f"--user={os.geteuid()}", f"--nodes={','.join(ENTRIES)}"
     cluster.p2pctl("policy", "allow", "work", *workload, "--providers=w*")
     document = cluster.p2pctl("policy", "get").partition("\nroutes:")[0]

@@ -124,7 +124,7 @@ HOSTS = ["a-default", "b-default", "d-default"]
     ("release", "check", "reason"),
     [
         ("crashes", ["--health-url=/up"], "was healthy, but failed within"),
-        ("cannot-load", [], "an open port is the only health check"),
+        ("cannot-load", [], "is enabled, but not ready after 5s"),
         ("returns-500", ["--health-url=/up"], "passes its health check, but"),
     ],
     ids=["crashes", "cannot-load", "returns-500"],
@@ -132,7 +132,8 @@ HOSTS = ["a-default", "b-default", "d-default"]
 def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, reason):
     site = Gunicorns(new_cluster, stack, *HOSTS, check=check)
     site.load()
-    output, restarted = site.deploy(1, release)
+    # A server that never responds does not become healthy, so the deploy runs out of time.
+    output, restarted = site.deploy(8, release, "--wait=5s") if release == "cannot-load" else site.deploy(1, release)
     assert restarted == HOSTS[:1] and reason in output
     assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in output
     if release == "returns-500":

@@ -5,7 +5,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, HTTPServer, ThreadingHTTPServer
 from queue import SimpleQueue
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -17,7 +17,7 @@ from harness import servers
 from harness.process import wait_for
 
 from .support.findings import stats
-from .support.server import hang_up, respond_as_the_path_says, serve, serve_http, serve_tcp
+from .support.server import Gate, hang_up, respond_as_the_path_says, serve, serve_http, serve_tcp
 
 
 @pytest.mark.smoke
@@ -151,3 +151,51 @@ def test_an_only_instance_is_refused_after_three_failed_checks_in_a_row(pair, st
     pair.register("api", server, "http", "--health-url=/healthz", "--health-interval=100ms")
     assert checked.acquire(timeout=30) and checked.acquire(timeout=30)
     assert [after(status) for status in (500, 503, 200, 500, 500, 500)] == [200] * 5 + [503]
+
+
+def test_a_loading_server_gets_one_request_and_no_calls_until_it_responds(pair, stack):
+    class Loading(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            gate.hold(self.path)
+            self.send_error(404)
+
+    def register_loading(*flags):
+        pair.register("api", loading, "http", "--instance=loading", "--health-timeout=100ms", *flags)
+
+    def states():
+        return sorted(instance["state"] for instance in pair.mesh.instances("provider", "api"))
+
+    gate = Gate(stack)
+    loading = serve(stack, ThreadingHTTPServer, Loading)
+    port = pair.offer("api", serve_http(stack), "http")
+    register_loading()
+    assert gate.next() == "/"
+    # The loading server would answer a GET with 501.
+    assert {urlopen(f"http://127.0.0.1:{port}/").status for _ in range(20)} == {200}
+    assert states() == ["not_serving", "serving"] and stats(pair)["findings"] == []
+    gate.let_pass()
+    wait_for(lambda: states() == ["serving"] * 2, "both serve")
+    assert gate.arrivals.empty()
+
+    # Another label makes no other process.
+    register_loading("--label=team=shop")
+    assert states() == ["serving"] * 2
+
+
+def test_a_server_that_ignores_head_proves_itself_as_a_last_resort(pair, stack):
+    class Strict(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            """As nginx's `return 444`."""
+
+        def do_GET(self):
+            self.send_response(200)
+            self.end_headers()
+
+    port = pair.offer("api", serve(stack, ThreadingHTTPServer, Strict), "http", "--health=tcp")
+    upstream = f"--upstream=http://127.0.0.1:{serve(stack, ThreadingHTTPServer, Strict)}"
+    register = ["services", "register", "api", "--protocol=http", upstream, "--yes"]
+    stderr = pair.cluster.attempt(*register, at=pair.provider.address).stderr
+    assert "only a last resort" in stderr and "`health: tcp`" in stderr
+    pair.awaits("api", "not_serving")
+    assert urlopen(f"http://127.0.0.1:{port}/").status == 200
+    pair.awaits("api", "serving")

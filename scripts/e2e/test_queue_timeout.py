@@ -25,8 +25,9 @@ QUEUED = {"methods": ["*"], "queue_timeout": "60s"}
 WEB = """
 def app(request, respond):
     size = len(request["wsgi.input"].read())
-    with open("served", "a") as served:
-        print(size, file=served)
+    if request["REQUEST_METHOD"] != "HEAD":
+        with open("served", "a") as served:
+            print(size, file=served)
     respond("204 No Content", [])
     return []
 """

@@ -131,6 +131,28 @@ def test_pooled_connections_follow_the_address_of_the_host(register, stack):
     assert "127.0.0.1" not in peers
 
 
+def test_after_a_change_by_dhcp_the_source_returns_to_the_default_route(register, stack):
+    def lease(address):
+        run("ip", "address", "add", f"{address}/24", "dev", "lan")
+        run("ip", "route", "add", "default", "via", "192.168.7.1")
+
+    def await_source(address):
+        wait_for(lambda: f"sees all clients as {address}." in register("db", upstream), f"the source is {address}")
+
+    upstream = f"--upstream=tcp://127.0.0.1:{serve_http(stack)}"
+    run("ip", "link", "add", "name", "lan", "type", "veth", "peer", "name", "router")
+    for link in "lan", "router":
+        run("ip", "link", "set", link, "up")
+    lease("192.168.7.3")
+    await_source("192.168.7.3")
+    # As a VPN's address, which is all that the host has between two leases.
+    run("ip", "address", "add", "10.9.0.3/32", "dev", "lo")
+    run("ip", "address", "flush", "dev", "lan")
+    await_source("10.9.0.3")
+    lease("192.168.7.13")
+    await_source("192.168.7.13")
+
+
 def test_a_server_that_the_host_has_no_source_for_is_unhealthy(register, stack):
     run("ip", "address", "add", "10.7.0.5/32", "dev", "lo")
     port = stack.enter_context(socket.create_server(("::1", 0), family=socket.AF_INET6)).getsockname()[1]
@@ -147,12 +169,14 @@ def test_a_server_that_the_host_has_no_source_for_is_unhealthy(register, stack):
     assert "not serving" not in register("db", upstream)
 
 
+@pytest.mark.parametrize("has_url", [False, True])
 @pytest.mark.parametrize("verdict", ["drop", "reject"])
-def test_the_port_check_names_a_firewall_that_accepts_only_loopback(register, stack, verdict):
+def test_the_port_check_names_a_firewall_that_accepts_only_loopback(register, stack, verdict, has_url):
     run("ip", "address", "add", "10.7.0.5/32", "dev", "lo")
     port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
     rule = f"type filter hook input priority 0; tcp dport {port} ip saddr != 127.0.0.0/8 {verdict};"
     run("nft", f"add table inet host {{ chain input {{ {rule} }}; }}")
-    stderr = register("db", f"--upstream=tcp://127.0.0.1:{port}")
-    assert "not serving" in stderr and "firewall" in stderr
+    flags = [f"--health-url=http://127.0.0.1:{serve_http(stack)}/"] if has_url else []
+    stderr = register("db", f"--upstream=tcp://127.0.0.1:{port}", *flags)
+    assert "not serving" in stderr and "firewall" in stderr and "`source_address`" in stderr
     assert ("IPAddressAllow=localhost" in stderr) == (verdict == "drop")

@@ -66,7 +66,7 @@ def test_a_node_does_not_connect_to_itself_at_the_port_of_a_stopped_server(new_c
 
     pair = start_pair(new_cluster("entry", "provider"))
     with socket.create_server(("127.0.0.1", SERVER_PORT)):
-        listener = pair.offer("db", SERVER_PORT, protocol, "--health-interval=100ms")
+        listener = pair.offer("db", SERVER_PORT, protocol, "--health=tcp", "--health-interval=100ms")
     # Each attempt at the server's port now gets that port as its own.
     Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{SERVER_PORT} {SERVER_PORT}")
     before = attempts()

@@ -64,6 +64,8 @@ def start(cluster: Cluster, listener: int) -> int:
         {"name": "over-tls", "upstream": f"https://localhost:{tls_port}", "tls_ca": cluster.certificate("ca")},
         {"name": "over-unix", "upstream": f"unix:{path}"},
     ]
+    # The servers respond only to planned requests.
+    services = [service | {"health": "tcp"} for service in services]
     http_nodes.start(cluster, [{"listen": f"127.0.0.1:{listener}"}], provider=services)
     return int(port)
 

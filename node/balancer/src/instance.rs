@@ -58,7 +58,7 @@ pub struct Health {
     state: HealthState,
     /// Consecutive checks without a result.
     misses: u32,
-    /// The time from the first of these misses to the last.
+    /// The time from the first of these misses to the last. A miss of a check that does not fence restarts it.
     silence: Duration,
     /// How many more checks may fail by chance. Only a check that passes refills this allowance.
     allowance: u32,
@@ -98,7 +98,8 @@ impl Health {
             Check::Unavailable => 0,
         };
         self.misses = if check == Check::NoResult { self.misses.saturating_add(1) } else { 0 };
-        self.silence = if self.misses > 1 { self.silence.saturating_add(elapsed) } else { Duration::ZERO };
+        let is_still_silent = self.misses > 1 && rules.fences;
+        self.silence = if is_still_silent { self.silence.saturating_add(elapsed) } else { Duration::ZERO };
         // Failures bring checks forward, which must not shorten the time that open streams get.
         let is_lost = self.misses >= MISSES_TO_FENCE
             && self.silence >= rules.interval.saturating_mul(MISSES_TO_FENCE - 1);
@@ -127,6 +128,19 @@ mod tests {
         Check::NoResult,
         Check::NoResult,
     ];
+
+    #[test]
+    fn a_silent_port_does_not_bring_the_fence_of_a_health_url_forward() {
+        let interval = Duration::from_secs(5);
+        let url = CheckRules { interval, fences: true };
+        let mut health = Health::default();
+        health.record(Check::Passed, interval, url);
+        for _ in 0..5 {
+            health.record(Check::NoResult, interval, CheckRules { fences: false, ..url });
+        }
+        health.record(Check::NoResult, interval, url);
+        assert_eq!(health.state(), HealthState::Down);
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]

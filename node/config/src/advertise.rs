@@ -81,9 +81,10 @@ pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).err().is_none_or(|error| error.kind() != std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// The source addresses of the routes to `others`, and then those of the default routes.
+/// The source addresses of the default routes, and then those of the routes to `others`. The latter may be a VPN's, which loses
+/// its address at each restart.
 pub fn route_sources(others: &[SocketAddr]) -> Vec<IpAddr> {
-    others.iter().copied().chain([NOWHERE, NOWHERE_V6]).filter_map(source_towards).collect()
+    [NOWHERE, NOWHERE_V6].iter().chain(others).copied().filter_map(source_towards).collect()
 }
 
 /// The addresses of all interfaces, whether they are running or not, except [`HOST_IP`].

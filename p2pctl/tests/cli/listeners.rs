@@ -51,8 +51,9 @@ fn a_listener_gets_the_protocol_of_its_service_and_reports_its_clients() {
     let upstream = server.local_addr().expect("an address");
     for (protocol, scheme) in [("tcp", "tcp"), ("http", "http")] {
         let name = format!("{protocol}.orders --namespace staging");
-        let register =
-            format!("services register {name} --upstream {scheme}://{upstream} --protocol {protocol}");
+        let register = format!(
+            "services register {name} --upstream {scheme}://{upstream} --protocol {protocol} --health tcp"
+        );
         let port = reserve_port();
         let add = format!("add {name} --listen {port}");
         expect(&node, &register, 0, &format!("p2pctl policy allow staging.{protocol}.orders --workload "));

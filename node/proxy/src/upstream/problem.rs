@@ -10,6 +10,9 @@ pub enum Problem {
     /// Just started: nothing is known yet.
     #[error("it is being checked for the first time")]
     Starting,
+    /// The port of an HTTP server is open, but its application may still be loading.
+    #[error("its port is open, but it has not responded to a request yet")]
+    NoResponseYet,
     /// A dial failed.
     #[error(transparent)]
     Dial(#[from] Arc<DialError>),
@@ -93,7 +96,7 @@ impl Problem {
     /// The label for metrics: one of `LABELS`, or of `DialError::LABELS`.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
-            Self::Starting => "starting",
+            Self::Starting | Self::NoResponseYet => "starting",
             Self::Dial(error) => error.as_str(),
             Self::Timeout(_) => "timeout",
             Self::Broken(_) => "broken",
@@ -116,6 +119,7 @@ impl Problem {
             Self::Timeout(_) | Self::Broken(_) => false,
             Self::Dial(error) => !error.is_timeout(),
             Self::Starting
+            | Self::NoResponseYet
             | Self::NoReflection
             | Self::NoService { .. }
             | Self::Reflection(_)

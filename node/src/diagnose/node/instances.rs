@@ -4,16 +4,21 @@ use crate::{diagnose::cluster as findings, local_node::LocalNode, rpc::cluster};
 use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
 use p2p_proxy::{
+    registry::Registry,
     router::Router,
     stats::{EJECTED, FAILING, OVERLOADED},
 };
-use p2p_types::{NodeId, ServiceName, unix::unix_now};
+use p2p_types::{NodeId, ServiceName, advice::declared_url, unix::unix_now};
 use std::sync::Arc;
+
+/// How long an HTTP server may take for its first response before that is a finding, as it must not be at a node's restart.
+const FIRST_RESPONSE_SECONDS: i64 = 20;
 
 /// The members, with their services as routing sees them. An unresponsive service loses its entry in `service_states`, and so is
 /// listed as serving, since it gets calls as a last resort. A member that has left keeps its services only if it is expected
 /// back. Whoever retires a host accepts the loss of its services, which `p2pctl leave` names before it asks.
-pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
+/// A service that the policy does not let a member provide is left out.
+pub(crate) fn members_as_routed(gossip: &Gossip, registry: &Registry) -> Vec<NodeInfo> {
     gossip.expected_members().with(|expected, view| {
         let mut members = cluster::listed(gossip, expected, view, |_| true);
         for member in &mut members {
@@ -21,6 +26,7 @@ pub(crate) fn members_as_routed(gossip: &Gossip) -> Vec<NodeInfo> {
             if member.state() == MemberState::Left && expected.get(&node).is_none() {
                 member.services.clear();
             }
+            member.services.retain(|service| !registry.is_excluded(&node, service));
             let records =
                 view.members.get(&node).into_iter().flat_map(|published| &published.records.services);
             for (name, _) in records.filter(|(_, record)| record.unresponsive) {
@@ -43,6 +49,7 @@ pub(crate) struct InstanceProblem {
 #[derive(Debug)]
 pub(crate) struct InstanceChecks {
     pub local: LocalNode,
+    pub registry: Arc<Registry>,
     pub router: Arc<Router>,
 }
 
@@ -87,11 +94,11 @@ impl InstanceChecks {
     ) -> Option<InstanceProblem> {
         let own = self.own_upstream(service, provider);
         if let Some(upstream) = own {
-            if self.is_not_needed_yet(service, upstream) {
+            if self.is_not_needed_yet(service, upstream) || may_be_loading(upstream) {
                 return None;
             }
             if let Some(reason) = failure_reason(upstream) {
-                return Some(InstanceProblem { kind: FAILING, reason });
+                return Some(InstanceProblem { kind: FAILING, reason: with_address_and_time(&reason, upstream) });
             }
         }
         // This node ejects another node as a whole, which proves nothing against any single instance there.
@@ -107,8 +114,11 @@ impl InstanceChecks {
         if !upstream.standby && !upstream.starting {
             return false;
         }
-        service.state() == ServiceState::Serving
-            || findings::has_provider(&members_as_routed(&self.local.gossip), &service.name, unix_now())
+        if service.state() == ServiceState::Serving {
+            return true;
+        }
+        let members = members_as_routed(&self.local.gossip, &self.registry);
+        findings::has_provider(&members, &service.name, unix_now())
     }
 
     /// An instance is overloaded if its upstream at this node, `own`, does not respond or sheds calls, or if calls wait too long
@@ -121,7 +131,7 @@ impl InstanceChecks {
     ) -> Option<String> {
         if let Some(upstream) = own {
             if provider.condition == "unresponsive" {
-                return Some("its process does not respond".to_owned());
+                return Some(with_address_and_time("its process does not respond", upstream));
             }
             if self.sheds_calls(service, upstream) {
                 return Some(format!("it is at its limit of {} concurrent calls", upstream.max_concurrent));
@@ -156,6 +166,25 @@ fn is_sole_instance(service: &ServiceInfo, provider: &ServiceProvider) -> bool {
     service.providers.iter().filter(|other| other.node_id == provider.node_id).count() == 1
 }
 
+/// Whether `upstream` has only just begun to wait for its first response. The time includes that of a closed port before, so a
+/// server that keeps crashing stays a finding.
+fn may_be_loading(upstream: &UpstreamInfo) -> bool {
+    let Some(since) = upstream.since else { return false };
+    upstream.awaits_response && unix_now().saturating_sub(since.seconds) < FIRST_RESPONSE_SECONDS
+}
+
+/// What was `seen`, with the address of `upstream` and the time at which it began. The time is absolute, so that the text stays
+/// the same while the problem lasts. Whoever may read findings may also list the upstreams.
+fn with_address_and_time(seen: &str, upstream: &UpstreamInfo) -> String {
+    let url = declared_url(upstream);
+    let located =
+        if seen.contains(&upstream.url) { seen.replace(&upstream.url, &url) } else { format!("{url}: {seen}") };
+    match upstream.since {
+        Some(since) => format!("{located}; this began at {since}"),
+        None => located,
+    }
+}
+
 /// An upstream is failing if it is unhealthy or hangs.
 fn failure_reason(upstream: &UpstreamInfo) -> Option<String> {
     if !upstream.healthy {
@@ -168,4 +197,28 @@ fn failure_reason(upstream: &UpstreamInfo) -> Option<String> {
         return Some("it responds to no request, and its callers give up".to_owned());
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p_proto::Timestamp;
+
+    #[test]
+    fn a_failure_names_the_declared_address_once_and_its_beginning() {
+        let upstream = UpstreamInfo {
+            url: "tcp://127.0.0.1:6379".to_owned(),
+            database: "redis".to_owned(),
+            since: Some(Timestamp { seconds: 60, nanos: 0 }),
+            ..UpstreamInfo::default()
+        };
+        assert_eq!(
+            with_address_and_time("it does not answer", &upstream),
+            "redis://127.0.0.1:6379: it does not answer; this began at 1970-01-01T00:01:00Z"
+        );
+        assert_eq!(
+            with_address_and_time("tcp://127.0.0.1:6379 refuses connections", &upstream),
+            "redis://127.0.0.1:6379 refuses connections; this began at 1970-01-01T00:01:00Z"
+        );
+    }
 }

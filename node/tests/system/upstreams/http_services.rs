@@ -37,6 +37,7 @@ use tokio::{
 struct Server {
     name: &'static str,
     url: String,
+    /// The requests of clients.
     heads: Mutex<Vec<String>>,
     accepted: AtomicUsize,
     closed: AtomicUsize,
@@ -83,6 +84,9 @@ impl Server {
         let mut is_logged_in = false;
         loop {
             let head = read_head(&mut stream).await?;
+            if head.contains("user-agent: p2p-node") {
+                return stream.write_all(b"HTTP/1.1 404 X\r\n\r\n").await.and(stream.flush().await);
+            }
             lock(&self.heads).push(head.clone());
             let mut status = if self.is_failing.load(SeqCst) { 500 } else { 200 };
             match head.split([' ', '?']).nth(1).unwrap_or_default() {

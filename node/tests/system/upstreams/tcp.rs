@@ -344,6 +344,23 @@ async fn a_connection_outlives_definitions_and_two_missed_checks_but_not_three()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_closed_port_fails_the_check_despite_the_health_url_and_fences_nothing() {
+    let (database, address) = server().await;
+    let (agent, health) = server().await;
+    let agent = Agent(agent);
+    let steps = async {
+        let mut path = Path::start(&checked_service(address, health, "")).await;
+        let mut open = connect(path.listener, &database).await;
+        drop(database);
+        path.provider.logs("refuses connections").await;
+        let provider = path.certificates.client(&path.provider, "admin").await;
+        provider.awaits_sample("p2p_upstream_healthy{service=\"db.orders\"}", 0.0).await;
+        assert_open(&mut open).await;
+    };
+    agent.passes_during(Box::pin(steps)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_has_closed_its_port_finishes_its_connections() {
     let (server, address) = server().await;
     let mut path =

@@ -4,13 +4,14 @@ use super::{dropped, list, with_instance};
 use crate::{
     command_line::CommandLine,
     commands::labels,
+    consent::SideEffects,
     error::{Exit, Failure, Outcome},
     output::{Detail, Output, progress::with_progress, quoted},
     session::{Session, WAITING},
 };
 use anyhow::Context as _;
 use clap::Args;
-use p2p_client::Connection;
+use p2p_client::{CallError, Connection};
 use p2p_config::{
     HealthCheck, InstanceName, Labels, UpstreamAddress, UpstreamConfig,
     service::{
@@ -25,7 +26,7 @@ use p2p_proto::v1::{
     UpstreamInfo,
 };
 use p2p_schema::compile::compile;
-use p2p_types::{Database, Protocol, ServiceName, namespace::Namespace, text};
+use p2p_types::{DROPPED_SETTINGS, Database, PASSWORDLESS, Protocol, ServiceName, namespace::Namespace, text};
 use std::{
     fs::File,
     io::Read as _,
@@ -53,7 +54,8 @@ const PG_HBA_ADVICE: &str = "The health check does not test pg_hba.conf. If that
 /// A registration lasts until you run `services deregister`, and survives restarts of the node.
 ///
 /// Your server can listen on loopback only. The node connects to it from the host's own address, so that the
-/// server does not trust clients as local. The command prints that address.
+/// server does not trust clients as local. The command prints that address. If PostgreSQL, MySQL or Redis asks
+/// for no password from that address, p2pctl stops.
 ///
 /// A gRPC service needs a schema only for JSON calls and reflection. If your server supports reflection, the
 /// node reads the schema automatically.
@@ -178,7 +180,8 @@ pub(crate) struct RegisterArgs {
     /// The instance is a standby, which fails its health check on purpose while another instance is active
     #[arg(long)]
     standby: bool,
-    /// Drop the settings of an earlier registration that this command leaves out
+    /// Register a database that asks for no password, and drop the settings of an earlier registration that this
+    /// command leaves out
     #[arg(long, short)]
     yes: bool,
 }
@@ -209,7 +212,7 @@ pub(crate) async fn run(args: &RegisterArgs, session: &Session<'_>, output: &Out
     Ok(Exit::Success)
 }
 
-/// Sends `request`, and stops before it drops a setting without the user's consent.
+/// Sends `request`, and stops for the user's consent before it drops a setting, or exposes a server that asks for no password.
 async fn register(
     args: &RegisterArgs,
     mut request: RegisterWithOptionsRequest,
@@ -226,20 +229,51 @@ async fn register(
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
-    let Some(refused) = dropped::in_refusal(&error) else { return Err(session.call_failure(&error)) };
-    consent_to_drop(refused, args, &typed, &mut request)?;
+    let Some(refusal) = Refusal::of(&error) else { return Err(session.call_failure(&error)) };
+    consent(refusal, args, &typed, &mut request)?;
     session.response(connection.register(request)).await
 }
 
-/// Lets `request` drop the `settings`, if the user consents.
-fn consent_to_drop(
-    mut settings: dropped::Settings,
+/// What a registration would have done, for which the node has refused it.
+struct Refusal {
+    dropped: dropped::Settings,
+    /// Whether it would have exposed a server that asks for no password.
+    is_passwordless: bool,
+}
+
+impl Refusal {
+    fn of(error: &CallError) -> Option<Self> {
+        let passwordless = error.detail(PASSWORDLESS);
+        let is_passwordless = passwordless.is_some();
+        let dropped = passwordless.or_else(|| error.detail(DROPPED_SETTINGS))?;
+        Some(Self { dropped: serde_json::from_str(&dropped).ok()?, is_passwordless })
+    }
+}
+
+/// Lets `request` do what the node has refused, if the user consents.
+fn consent(
+    refusal: Refusal,
     args: &RegisterArgs,
     typed: &CommandLine,
     request: &mut RegisterWithOptionsRequest,
 ) -> Result<(), Failure> {
+    let Refusal { dropped: mut settings, is_passwordless } = refusal;
     settings.retain(|key, _| !request.may_drop.contains(key));
-    dropped::side_effects(&settings, &args.upstream, typed).require_consent(args.yes)?;
+    let mut side_effects = SideEffects::default();
+    if !settings.is_empty() {
+        side_effects = dropped::side_effects(&settings, &args.upstream, typed);
+    }
+    if is_passwordless {
+        side_effects.add("let every client that the policy allows into the server without a password");
+        if let Some(step) = args.upstream.database.and_then(Database::how_to_require_password) {
+            side_effects.offer(format!("require a password, {step}, and then run"), typed.to_string());
+        }
+    }
+    side_effects.require_consent(args.yes)?;
+
+    if is_passwordless {
+        request.require_password = false;
+    }
     if settings.contains_key("health_url") {
         request.keep_health_url = false;
     }
@@ -406,6 +440,7 @@ fn request(args: &RegisterArgs, config: &UpstreamConfig) -> Result<RegisterWithO
         keep_health_url: !args.yes,
         keep_settings: !args.yes,
         may_drop: Vec::new(),
+        require_password: !args.yes,
     })
 }
 
@@ -464,10 +499,12 @@ fn usage_hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> 
             } else {
                 format!(" ({})", registered.advice)
             };
-            return format!(
-                "Registered, but not serving until its health check passes: {}{advice}",
-                registered.problem
-            );
+            let state = if registered.awaits_response {
+                "only a last resort"
+            } else {
+                "not serving until its health check passes"
+            };
+            return format!("Registered, but {state}: {}{advice}", registered.problem);
         }
     }
     if service.protocol == Protocol::Http.as_str() {

@@ -3,7 +3,7 @@
 
 use super::{
     dropped::{ChangedSettings, KeptSettings},
-    new_provider,
+    new_provider, passwordless,
 };
 use crate::{
     registry::OverruleCause,
@@ -67,6 +67,8 @@ pub struct RegistrationTerms {
     pub lease: Option<Duration>,
     /// The registration is refused if it would drop any of these.
     pub kept_settings: KeptSettings,
+    /// Whether the registration is refused if it would expose a database that asks for no password.
+    pub require_password: bool,
 }
 
 /// The result of a registration.
@@ -110,6 +112,12 @@ fn differs(before: &Hosted, settings: &Settings, lease: Option<Duration>) -> boo
     before.upstream.settings != *settings || before.lease() != lease
 }
 
+/// Whether the clients of a registration with `settings` reach the same server as `before`, and from the same address.
+fn is_same_server(before: &Hosted, settings: &Settings) -> bool {
+    let before = &before.upstream.settings;
+    before.declared_target() == settings.declared_target() && before.source_address == settings.source_address
+}
+
 /// Sets the `state` of the services `keys` in the contents of the file.
 fn store_state(stored: &mut Stored, keys: Vec<String>, state: ServiceState) {
     for key in keys {
@@ -128,6 +136,8 @@ struct Candidate {
     channel: Channel,
     learned: Learned,
     health: Result<(), CheckFailure>,
+    /// Set if the server asks for no password.
+    password_warning: Option<String>,
 }
 
 impl Candidate {
@@ -183,6 +193,7 @@ impl AdminCommands {
             let candidate =
                 examined.map_err(|problem| self.refusal(Some(&id), &definition.settings, &problem))?;
             warnings.extend(candidate.schema_warning());
+            warnings.extend(candidate.password_warning.clone());
             candidates.push(candidate);
         }
         warnings.extend(self.shared_name_warning(&candidates));
@@ -195,21 +206,19 @@ impl AdminCommands {
     /// Writes `registration` to disk, and then hosts its upstreams.
     async fn commit_registration(self, registration: Registration) -> Result<Registered, Fault> {
         let Registration { candidates, settings, terms, warnings } = registration;
-        let RegistrationTerms { actor, lease, kept_settings } = terms;
         let _change = self.hosting.store.lock().await;
 
         // Checked again, since others may have registered in the meantime.
         let ids: Vec<_> = candidates.iter().map(|candidate| candidate.id.clone()).collect();
-        for id in &ids {
-            self.may_register(id, &settings)?;
-            if let Some(before) = self.hosting.services().get(id) {
-                kept_settings.check(id, &dropped_settings(before, &settings, lease))?;
-            }
+        for candidate in &candidates {
+            self.may_register(&candidate.id, &settings)?;
+            self.check_terms(candidate, &settings, &terms)?;
         }
         self.check_capacity(&ids)?;
         self.may_offer(&candidates, &settings)
             .map_err(|problem| self.refusal(ids.first(), &settings, &problem))?;
 
+        let RegistrationTerms { actor, lease, .. } = terms;
         let stored = StoredRegistration::new(&settings, actor.clone(), lease);
         let add_to_file = move |file: &mut Stored| {
             for id in ids {
@@ -220,7 +229,7 @@ impl AdminCommands {
 
         let mut registered = Registered { warnings, ..Registered::default() };
         let states = self.hosting.store.stored().services;
-        for Candidate { id, channel, learned, health } in candidates {
+        for Candidate { id, channel, learned, health, .. } in candidates {
             let service = id.to_string();
             let stored = states.get(&service);
             let requested_state = stored.map_or(ServiceState::Serving, |stored| state_of(&stored.state));
@@ -240,6 +249,24 @@ impl AdminCommands {
             registered.record_replaced(&before, &settings, lease);
         }
         Ok(registered)
+    }
+
+    /// Checks that the registration of `candidate` does nothing that its `terms` rule out: it newly exposes no server that asks
+    /// for no password, and drops no kept setting.
+    fn check_terms(&self, candidate: &Candidate, settings: &Settings, terms: &RegistrationTerms) -> Result<(), Fault> {
+        let mut dropped = BTreeMap::new();
+        let mut is_exposed_already = false;
+        if let Some(before) = self.hosting.services().get(&candidate.id) {
+            dropped = dropped_settings(before, settings, terms.lease);
+            is_exposed_already = is_same_server(before, settings);
+        }
+        if terms.require_password
+            && !is_exposed_already
+            && let Some(warning) = &candidate.password_warning
+        {
+            return Err(passwordless::refusal(warning, &dropped));
+        }
+        terms.kept_settings.check(&candidate.id, &dropped)
     }
 
     /// Checks that no name of the `candidates` clashes with a namespace, and that their offers fit beside this node's other
@@ -327,7 +354,7 @@ impl AdminCommands {
         }
         let learned =
             self.hosting.drop_oversized_schema(id, settings, learn(&id.name, settings, &channel).await?);
-        let health = health::check(&id.name, settings, &channel).await;
+        let health = health::check_new(&id.name, settings, &channel).await;
         Ok(Candidate { id: id.clone(), channel, learned, health })
     }
 
@@ -631,7 +658,7 @@ pub(crate) mod tests {
             let definition =
                 Definition { name: "db".parse().ok(), instance: InstanceName::default(), settings };
             commands
-                .add(definition, RegistrationTerms { actor: "admin".to_owned(), lease, kept_settings })
+                .add(definition, RegistrationTerms { actor: "admin".to_owned(), lease, kept_settings, require_password: true })
                 .await
         };
         let all = || KeptSettings::AllBut(keys(&[]));

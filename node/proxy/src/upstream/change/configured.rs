@@ -190,7 +190,7 @@ impl Configured {
         self.hosting
             .admission
             .check_fits(&self.hosting.services(), &[offer(id, settings, Some(&learned))])?;
-        let health = health::check(&id.name, settings, channel).await;
+        let health = health::check_new(&id.name, settings, channel).await;
         Ok(FirstCheck { learned, health })
     }
 }

@@ -6,9 +6,14 @@
 use super::{
     dial::{DialError, Dialler},
     http_client::HttpClient,
+    mysql_login::MySqlLogins,
     own::OwnAddresses,
 };
-use crate::upstream::{Settings, hosting::PendingCheck, problem::Problem};
+use crate::upstream::{
+    Settings,
+    hosting::{PendingCheck, PendingRequest},
+    problem::Problem,
+};
 use p2p_config::{
     UpstreamAddress,
     service::{HealthUrl, UpstreamTarget},
@@ -54,6 +59,8 @@ pub(crate) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Chann
         health_url,
         source_changes: own.sources.changes(),
         pending_check: PendingCheck::default(),
+        mysql_logins: Arc::default(),
+        pending_request: PendingRequest::default(),
         may_probe,
         silent_connections: watch::Sender::default(),
     }))
@@ -88,6 +95,9 @@ pub(crate) struct UpstreamConnector {
     pub(crate) health_url: Option<HealthEndpoint>,
     /// A database's health check that has timed out. The next check waits for it, instead of opening another connection.
     pub(crate) pending_check: PendingCheck,
+    pub(crate) mysql_logins: Arc<MySqlLogins>,
+    /// The request that waits for the first response of an HTTP server.
+    pub(crate) pending_request: PendingRequest,
     /// Signals each change of the source address since this channel was opened.
     source_changes: watch::Receiver<()>,
     /// Whether connections are monitored for silence. With `health: none`, the process is sent no probes, so they are not.

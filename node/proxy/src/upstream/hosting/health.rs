@@ -1,10 +1,10 @@
 //! Health checks of upstreams.
 //!
-//! A check speaks the protocol of a database, requests the `health_url`, or else does what the setting `health` names. A failure
-//! only describes what was found. The caller decides whether the instance is avoided, or *fenced*: cut off from all calls, as a
-//! database that is no longer the primary must be.
+//! A check takes the path of calls: it speaks the protocol of a database, or does what the setting `health` names. A `health_url`
+//! must pass as well. A failure only describes what was found. The caller decides whether the instance is avoided, or *fenced*:
+//! cut off from all calls, as a database that is no longer the primary must be.
 
-use super::database;
+use super::{database, first_response};
 use crate::{
     database::Routine,
     upstream::{
@@ -60,6 +60,8 @@ pub(crate) struct CheckFailure {
 pub(crate) enum Remedy {
     /// Raise `health_timeout`.
     HealthTimeout,
+    /// Set `health: tcp`, since the server may never respond to `HEAD /`.
+    CheckOnlyPort,
     /// Set `health_host`, since the server may check the header `Host`.
     HealthHost,
     /// Let the server respond at its health path without a redirect.
@@ -88,6 +90,7 @@ impl From<Problem> for CheckFailure {
             // After a TLS error the process has accepted the connection, and without a source address it was never dialled.
             Problem::Dial(error) => !matches!(**error, DialError::Tls { .. } | DialError::Source { .. }),
             Problem::Starting
+            | Problem::NoResponseYet
             | Problem::NoReflection
             | Problem::NoService { .. }
             | Problem::Reflection(_)
@@ -112,6 +115,16 @@ impl From<Problem> for CheckFailure {
     }
 }
 
+/// Checks an upstream that is not hosted yet.
+pub(crate) async fn check_new(
+    name: &ServiceName,
+    settings: &Settings,
+    channel: &Channel,
+) -> Result<(), CheckFailure> {
+    check(name, settings, channel).await?;
+    first_response::check(settings, channel).await
+}
+
 /// Performs a single health check of the configured kind.
 pub(crate) async fn check(
     name: &ServiceName,
@@ -131,47 +144,51 @@ pub(crate) async fn check_routinely(
     check_with_routine(routine, name, settings, channel).await
 }
 
-/// Checks a database by `routine`, after its health URL if it has one. `Routine::Port` sends the database nothing, so it is
-/// checked like the other upstreams, which ignore `routine`.
+/// Checks the health URL, if any, and then the upstream itself. A database is checked by `routine`. `Routine::Port` sends it
+/// nothing, so it is then checked like the other upstreams, which ignore `routine`.
 async fn check_with_routine(
     routine: Routine,
     name: &ServiceName,
     settings: &Settings,
     channel: &Channel,
 ) -> Result<(), CheckFailure> {
-    let database = match settings.checked_database() {
-        Some(database) if routine != Routine::Port => database,
-        Some(_) | None => return check_without_database(name, settings, channel).await,
-    };
-    if settings.health_url.is_some() {
-        check_without_database(name, settings, channel).await?;
+    let connector = channel.connector();
+    // This also holds for `health: none`, and for a standby, whose check ends at its URL.
+    connector.dialler.check_source().map_err(|error| Problem::Dial(error.into()))?;
+    if let Some(HealthEndpoint { url, dialler }) = &connector.health_url {
+        let checked = tokio::time::timeout(settings.health_timeout, check_url(url, dialler, settings)).await;
+        let result = checked.unwrap_or_else(|_elapsed| Err(Problem::Timeout("its health_url").into()));
+        result.map_err(advise_on_timeout)?;
     }
-    database::check(database, routine, channel, settings.health_timeout).await
+    if let Some(database) = settings.checked_database()
+        && routine != Routine::Port
+    {
+        return database::check(database, routine, channel, settings.health_timeout).await;
+    }
+    if connector.health_url.is_some() {
+        return check_port_behind_url(settings, channel).await;
+    }
+    check_process(name, settings, channel).await.map_err(advise_on_timeout)
 }
 
-/// [`check`] without the protocol of a database, whose port is checked instead.
-async fn check_without_database(
-    name: &ServiceName,
-    settings: &Settings,
-    channel: &Channel,
-) -> Result<(), CheckFailure> {
-    // A health URL is requested from loopback, and would pass although no call can reach the process.
-    channel.connector().dialler.check_source().map_err(|error| Problem::Dial(error.into()))?;
-    let mut result = match &channel.connector().health_url {
-        Some(HealthEndpoint { url, dialler }) => {
-            match tokio::time::timeout(settings.health_timeout, check_url(url, dialler, settings)).await {
-                Ok(result) => result,
-                Err(_elapsed) => Err(Problem::Timeout("its health_url").into()),
-            }
-        }
-        None => check_process(name, settings, channel).await,
-    };
-    if let Err(failure) = &mut result
-        && matches!(failure.problem, Problem::Timeout(_))
-    {
+fn advise_on_timeout(mut failure: CheckFailure) -> CheckFailure {
+    if matches!(failure.problem, Problem::Timeout(_)) {
         failure.remedy = Some(Remedy::HealthTimeout);
     }
-    result
+    failure
+}
+
+/// Checks the port of an upstream whose health URL has passed. The URL may belong to another program, and is requested from
+/// loopback, so it also passes while no call can reach the process.
+async fn check_port_behind_url(settings: &Settings, channel: &Channel) -> Result<(), CheckFailure> {
+    let problem =
+        match tokio::time::timeout(settings.health_timeout, probe(channel, settings.protocol())).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(problem)) => problem,
+            Err(_elapsed) => Problem::Dial(DialError::Timeout(settings.target()).into()),
+        };
+    // The URL has responded, which renews a lease. Only the URL decides who is the primary.
+    Err(CheckFailure { is_silent: false, may_fence: false, ..problem.into() })
 }
 
 /// The check that the setting `health` names.

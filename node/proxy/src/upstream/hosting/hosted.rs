@@ -5,14 +5,17 @@
 //!
 //! | the upstream | when | consequence |
 //! |---|---|---|
-//! | is a *last resort* | it may just be busy, or have failed by chance | it gets the calls that no other instance can take |
+//! | is a *last resort* | it may be busy or loading, or have failed by chance | it gets the calls that no other instance can take |
 //! | is *fenced* | its health URL fails, and its settings make that URL binding | it gets no call, and its streams may be ended |
 //! | is a *standby* | it *declines* its check, and its settings allow that | its failure is reported as intended |
 //!
 //! There are two leases. That of a registration runs out if the process stays silent for too long. That of a deploy keeps the
 //! upstream drained while the deploy restarts its process.
 
-use super::health::{self, CheckFailure, Remedy};
+use super::{
+    first_response,
+    health::{self, CheckFailure, Remedy},
+};
 use crate::{
     registry::{Offer, Process},
     upstream::{
@@ -317,6 +320,10 @@ impl Hosted {
     /// Records why the upstream is not healthy. A timeout does not replace a negative response, which still explains its state.
     fn record_problem(&mut self, failure: CheckFailure) {
         self.failing_since.get_or_insert_with(SystemTime::now);
+        // Whatever accepts connections next is another process.
+        if matches!(&failure.problem, Problem::Dial(error) if !error.is_timeout()) {
+            first_response::require_anew(&self.upstream.settings, &self.upstream.channel);
+        }
         let is_timeout = matches!(failure.problem, Problem::Timeout(_));
         if is_timeout && matches!(self.problem, Some(Problem::Unhealthy(_))) {
             return;
@@ -338,6 +345,9 @@ impl Hosted {
             self.remedy = before.remedy;
             self.has_declined = before.has_declined;
             self.not_serving.clone_from(&before.not_serving);
+            if before.upstream.channel.connector().http.has_responded() {
+                self.upstream.channel.connector().http.set_responded(true);
+            }
         }
     }
 
@@ -352,6 +362,12 @@ impl Hosted {
         self.upstream.traffic.expect_new_process();
         // The old process may still respond on these connections. Calls in flight finish.
         channel::reconnect(&self.upstream.channel);
+        first_response::require_anew(&self.upstream.settings, &self.upstream.channel);
+    }
+
+    /// Whether it is an HTTP server whose only problem is that its process has yet to respond.
+    pub(crate) fn awaits_response(&self) -> bool {
+        matches!(self.problem, Some(Problem::NoResponseYet))
     }
 
     /// Whether it gets the calls that no other instance can take: timeouts may mean that it is busy, and a check or two may
@@ -361,6 +377,7 @@ impl Hosted {
             // The checks pass, but a connection has fallen silent, and no new connection responds.
             HealthState::Up => *self.upstream.channel.connector().silence().borrow() > 0,
             HealthState::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
+            HealthState::Down if self.awaits_response() => true,
             HealthState::Silent | HealthState::Down => self.may_fail_by_chance(),
             HealthState::Unchecked | HealthState::Fenced => false,
         };
@@ -422,6 +439,10 @@ impl Hosted {
                 "a check that takes longer than {} needs `health_timeout` in `services`, or --health-timeout",
                 format_duration(settings.health_timeout)
             ),
+            Some(Remedy::CheckOnlyPort) => {
+                "a server that never answers `HEAD /` needs a health URL, or `health: tcp` in `services`, or --health tcp"
+                    .to_owned()
+            }
             Some(Remedy::HealthHost) => {
                 "a server that checks Host needs its name as `health_host` in `services`, or --health-host"
                     .to_owned()
@@ -441,7 +462,8 @@ impl Hosted {
             ),
             Some(Remedy::AdmitAddress(Database::Redis)) => "set requirepass in its configuration".to_owned(),
             Some(Remedy::AdmitAddress(_)) => {
-                "create an account for that host, such as 'app'@'%', and set skip_name_resolve; FLUSH HOSTS ends a block"
+                "create an account for that host, such as 'app'@'%', and set skip_name_resolve; to end a block, run \
+                 `mysqladmin flush-hosts`, or `mariadb-admin flush-hosts` for MariaDB"
                     .to_owned()
             }
             None if self.has_declined => self.advise_standby(),
@@ -468,11 +490,12 @@ impl Hosted {
         if is_blocked {
             return Some(format!(
                 "the node connects from {source}; allow that address if a firewall accepts only 127.0.0.0/8, or if the \
-                 server's unit has IPAddressAllow=localhost"
+                 server's unit has IPAddressAllow=localhost, or choose another with `source_address`"
             ));
         }
-        let firewall =
-            format!("if it is running, a firewall may reject {source}, from which the node connects");
+        let firewall = format!(
+            "if it is running, a firewall may reject {source}, from which the node connects (`source_address`)"
+        );
         let localhost = self.advise_localhost();
         Some(if localhost.is_empty() { firewall } else { format!("{localhost}; {firewall}") })
     }
@@ -541,6 +564,7 @@ impl Hosted {
             url: settings.target().to_string(),
             database: settings.database.map(Database::scheme).unwrap_or_default().to_owned(),
             configured: self.registrant.is_none(),
+            excluded: false,
             registered_by: self
                 .registrant
                 .as_ref()
@@ -564,6 +588,7 @@ impl Hosted {
             advice: self.advice(),
             health_timeout_ms: u64::try_from(settings.health_timeout.as_millis()).unwrap_or(u64::MAX),
             calls: Some(self.upstream.traffic.calls.counts()),
+            awaits_response: self.awaits_response(),
             missed_check: self.problem.is_none() && self.health.has_missed_check(),
             may_stand_by: settings.standby || (may_be_standby(settings) && settings.health_url.is_some()),
         }

@@ -6,6 +6,7 @@
 //! | `admission` `records` | whether this node may host it; whether other nodes will accept what it publishes |
 //! | `watch` | its task, which discovers its methods, checks its health, and updates the registry |
 //! | `health` `database` | the health checks; `p2p_balancer::instance` decides what they mean |
+//! | `first_response` | the one response that an HTTP server without a health URL owes |
 //!
 //! - An upstream's *offer* is the services and methods that it would publish.
 //! - A *half-open* check only begins a TCP handshake, and may reach no more than Docker's proxy. So after an upstream is enabled,
@@ -15,12 +16,14 @@
 
 pub(super) mod admission;
 mod database;
+mod first_response;
 pub(super) mod health;
 pub(super) mod hosted;
 mod records;
 pub(super) mod watch;
 
 pub(super) use database::PendingCheck;
+pub(super) use first_response::PendingRequest;
 
 use super::{
     Settings, UpstreamId,
@@ -67,7 +70,9 @@ fn adopt_first_check(hosted: &mut Hosted, first: FirstCheck, predecessor: Option
         return;
     }
     // The task checks again at once. One moment of silence must not be recorded twice against a healthy upstream.
-    let is_missed = first.health.as_ref().is_err_and(|failure| failure.check == Check::NoResult);
+    let is_missed = first.health.as_ref().is_err_and(|failure| {
+        failure.check == Check::NoResult || matches!(failure.problem, Problem::NoResponseYet)
+    });
     if is_missed && hosted.problem.is_none() {
         return;
     }

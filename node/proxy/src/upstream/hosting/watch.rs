@@ -6,7 +6,7 @@
 //! An upstream is *in question* if its last check has not passed, or an admin awaits a new check after `enable`.
 
 use super::{
-    HostedById, Hosting,
+    HostedById, Hosting, first_response,
     health::{self, CheckFailure},
     hosted::{Hosted, PortTest, may_be_standby, offer},
 };
@@ -93,12 +93,14 @@ impl Watch {
                 self.report_failure(&failure.problem, failures_in_a_row);
             }
             let mut not_serving = None;
+            let mut responded = Ok(());
             if let Ok(learned) = &examined {
                 self.restore_if_reachable().await;
                 not_serving = self.check_services(learned.as_ref()).await;
+                responded = first_response::check(&upstream.settings, &upstream.channel).await;
             }
             let is_silent = examined.as_ref().is_err_and(|failure| failure.is_silent);
-            let Some(delay) = self.publish_check(examined, not_serving) else {
+            let Some(delay) = self.publish_check(examined, responded, not_serving) else {
                 return;
             };
             let has_expired = self.update_lease(is_silent).await;
@@ -279,10 +281,12 @@ impl Watch {
         }
     }
 
-    /// Publishes the result of a check. Returns the delay until the next check; `None` if the upstream is gone.
+    /// Publishes the result of a check. Returns the delay until the next check; `None` if the upstream is gone. `responded` is
+    /// apart from `examined`, because an upstream that has yet to respond is a last resort, and so needs what was learned.
     fn publish_check(
         &self,
         examined: Result<Option<Learned>, CheckFailure>,
+        responded: Result<(), CheckFailure>,
         not_serving: Option<BTreeSet<ServiceName>>,
     ) -> Option<Duration> {
         let Self { hosting, upstream } = self;
@@ -301,9 +305,9 @@ impl Watch {
         let result = match examined {
             Ok(Some(learned)) => {
                 hosted.learned = Some(learned);
-                Ok(())
+                responded
             }
-            Ok(None) => Ok(()),
+            Ok(None) => responded,
             Err(failure) => Err(failure),
         };
         hosted.record(result);
@@ -339,7 +343,7 @@ fn log_service_changes(hosted: &Hosted, upstream: &Upstream, not_serving: &BTree
 pub(crate) fn log_problem(hosted: &Hosted, is_planned: bool) {
     let Some(problem) = &hosted.problem else { return };
     let service = hosted.upstream.name();
-    if is_planned || hosted.is_standby() {
+    if is_planned || hosted.is_standby() || hosted.awaits_response() {
         p2p_types::info!(%service, %problem, "upstream is not serving");
     } else {
         p2p_types::warn!(%service, %problem, "upstream is not serving");

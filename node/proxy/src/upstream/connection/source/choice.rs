@@ -35,7 +35,7 @@ pub(super) struct Candidates {
     pub(super) advertised: Vec<IpAddr>,
     /// The source until now. It stays while the host has it, since servers may have rules for it.
     pub(super) previous: Option<IpAddr>,
-    /// The sources of the routes to other members, and then the sources of the default routes.
+    /// The sources of the default routes, and then the sources of the routes to other members.
     pub(super) routed: Vec<IpAddr>,
     /// All addresses that the host has.
     pub(super) owned: Vec<IpAddr>,

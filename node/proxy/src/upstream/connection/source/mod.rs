@@ -62,6 +62,9 @@ struct SourceState {
     /// The last choice for each family; `None` until a connection needs one.
     v4: Option<Source>,
     v6: Option<Source>,
+    /// The families that have lost their source while the host had no default route, as between two leases of DHCP. Their
+    /// present source is a stopgap, perhaps a VPN's address, and lasts only until there is such a route.
+    stopgaps: Vec<Family>,
 }
 
 impl SourceState {
@@ -74,6 +77,9 @@ impl SourceState {
 
     /// Whether the choice of `family` may have changed, and with it the source that open connections should have.
     fn may_be_outdated(&mut self, family: Family) -> bool {
+        if self.stopgaps.contains(&family) && has_default_route(family) {
+            return true;
+        }
         let chosen = match *self.chosen(family) {
             None | Some(Source::Missing) => return false,
             Some(Source::Loopback) => return true,
@@ -164,7 +170,15 @@ impl Sources {
         let mut owned = advertise::interface_addresses().map_err(NoSource::Unlisted)?;
         // An IPv6 address is listed before it is usable.
         owned.retain(|ip| choice::is_network_address(*ip) && is_of_this_host(*ip));
-        let previous = if let Some(Source::Address(ip)) = before { Some(ip) } else { None };
+        let mut previous = if let Some(Source::Address(ip)) = before { Some(ip) } else { None };
+        let is_stopgap = state.stopgaps.contains(&family);
+        let is_routed = has_default_route(family);
+        if is_stopgap && is_routed {
+            state.stopgaps.retain(|other| *other != family);
+            previous = None;
+        } else if !is_stopgap && !is_routed && previous.is_some_and(|ip| !owned.contains(&ip)) {
+            state.stopgaps.push(family);
+        }
         let routed = advertise::route_sources(&state.network.members);
         let candidates = Candidates { advertised: state.network.advertised.clone(), previous, routed, owned };
         let source = choice::choose(family, &candidates);
@@ -180,6 +194,10 @@ impl Sources {
         }
         Ok(source)
     }
+}
+
+fn has_default_route(family: Family) -> bool {
+    advertise::route_sources(&[]).into_iter().any(|ip| Family::of(ip) == family)
 }
 
 /// Whether this host has `ip`. Queries the routing table, since with `ip_nonlocal_bind` a socket can be bound to any address.
