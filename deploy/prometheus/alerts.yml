@@ -45,7 +45,8 @@ groups:
           action: Find out whether its server keeps crashing or being restarted. `p2pctl services list -o wide` lists the hosts.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pserviceflaps
 
-      # The finding itself takes 15 s, and planned work does not cause it.
+      # The finding itself takes 15 s for a hung HTTP server, and 30 s for one that fails its checks, such as a frozen database.
+      # Planned work does not cause it.
       - alert: P2pServiceHangs
         expr: max by (cluster_id, service) (p2p_findings{kind="service_hung"}) > 0
         labels: { severity: critical }

@@ -385,6 +385,18 @@ tests:
           - { labels: 'ALERTS{alertname="P2pServiceHangs",cluster_id="shop",service="api",severity="critical",alertstate="firing"}', value: 1 }
           - { labels: 'ALERTS{alertname="P2pListenerDropsData",cluster_id="shop",service="api",severity="warning",alertstate="firing"}', value: 1 }
 
+  - name: a frozen sole database pages once
+    interval: 15s
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator"}', values: "1x12" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_failing",service="db"}', values: "0 1 1 0x9" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="service_hung",service="db"}', values: "0 0 0 1x9" }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="P2pServiceHangs",cluster_id="shop",service="db",severity="critical",alertstate="firing"}', value: 1 }
+
   - name: refused clients alert if they last
     interval: 1m
     input_series:

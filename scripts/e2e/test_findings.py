@@ -15,7 +15,7 @@ from harness.process import ROOT, TIMEOUT, run, wait_for
 from harness.released import TARGET
 
 from .support.echo_client import serves
-from .support.findings import await_findings, findings, fix_of
+from .support.findings import await_findings, findings, fix_of, stats
 from .support.pages import open_events, respond_by_path
 from .support.server import (
     serve_files,
@@ -77,6 +77,10 @@ def test_a_hung_http_server_is_a_finding_until_it_responds(pair, stack):
     hung = {("service_hung", "checked"), ("service_hung", "plain")}
     wait_for(lambda: give_up() >= hung, "both hangs are findings", 2 * TIMEOUT)
     assert [give_up() for _ in range(3)] == [hung] * 3
+    rows = stats(pair)["rows"]
+    assert all(row["failed"] and row["problem"] for row in rows if row["service"] == "plain")
+    assert not any(row["failed"] or row["problem"] for row in rows if row["service"] == "polled")
+    assert {row["service"] for row in rows if row["problem"] == "down"} == {"checked", "plain"}
     assert [get(port, "/") for port in ports[:2]] == [204, 204]
     assert findings(pair.entry) == set()
 

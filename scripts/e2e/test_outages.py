@@ -26,6 +26,7 @@ PROGRAM = f"{sys.executable} {ROOT}/scripts/samples/three_protocols.py"
 SERVICES = {"demo.Grpc": "grpc", "demo-http": "http", "demo-tcp": "tcp"}
 NO_PROVIDER = "no_provider", "P2pNoProvider"
 FAILS = "service_failing", "P2pServiceFails"
+HANGS = "service_hung", "P2pServiceHangs"
 HOST_IS_LOST = dict.fromkeys(SERVICES, NO_PROVIDER) | {"app": ("node_down", "P2pNodeDown")}
 LINK_IS_LOST = dict.fromkeys(SERVICES, FAILS) | {"app": ("unreachable_leg", None)}
 REJECT = "meta l4proto tcp reject with tcp reset"
@@ -56,7 +57,7 @@ OUTAGES = {
     "server-gone": (lambda app, _: app.stop("server", signal.SIGKILL), dict.fromkeys(SERVICES, NO_PROVIDER)),
     "server-frozen": (
         lambda app, _: send(app, signal.SIGSTOP, "server"),
-        {"demo.Grpc": FAILS, "demo-http": ("service_hung", "P2pServiceHangs")},
+        {"demo.Grpc": HANGS, "demo-http": HANGS},
     ),
     "server-refusing": (lambda app, _: send(app, signal.SIGUSR1, "server"), {"demo.Grpc": FAILS, "demo-http": FAILS}),
     "node-gone": (lambda app, _: app.stop("node", signal.SIGKILL), HOST_IS_LOST),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A healthy service may miss a shorter timeout: one new connection or a pause of the scheduler takes as long.
-const MIN_TIMEOUT: Duration = Duration::from_millis(80);
+pub const MIN_TIMEOUT: Duration = Duration::from_millis(80);
 
 /// gRPC libraries reject an oversized or undecodable request with the status of a failure. Only these messages tell them apart.
 const BAD_REQUESTS: [&str; 8] = [

@@ -135,7 +135,10 @@ impl Insight {
     /// The calls of the last minute, and those in flight.
     pub fn stats(&self) -> Table {
         let mut table = Table::new(ROWS_MAX);
-        let now = self.monotonic_time(Instant::now());
+        let instant = Instant::now();
+        let now = self.monotonic_time(instant);
+        // Rows have times relative to now.
+        let relative = |at: Instant| Window::stamp(self.monotonic_time(at)) - Window::stamp(now);
         for shard in &self.shards {
             let shard = lock(shard);
             let in_flight: Vec<Arc<TrackedCall>> =
@@ -144,13 +147,15 @@ impl Insight {
             drop(shard);
             rows.for_each(|row| table.add(&row));
             for tracked_call in in_flight {
-                // An open stream is treated as a success at the time of its opening. Rows have times relative to now.
-                let opened = tracked_call
-                    .stream_opened()
-                    .map(|at| Window::stamp(self.monotonic_time(at)) - Window::stamp(now));
+                // An open stream is treated as a success at the time of its opening.
+                let opened = tracked_call.stream_opened().map(relative);
+                let answered = tracked_call.answered().map(relative);
+                let is_waiting = tracked_call.is_waiting(instant);
                 tracked_call.update_rows(&mut table, |row| {
                     row.in_flight += 1;
                     row.last_success_ms = row.last_success_ms.max(opened);
+                    row.last_answer_ms = row.last_answer_ms.max(answered);
+                    row.waiting += u64::from(is_waiting);
                 });
             }
         }

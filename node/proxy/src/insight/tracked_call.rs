@@ -19,6 +19,9 @@
 //! | `is_success` | was the caller served? | `result` in the metrics by service; a row's last success |
 //!
 //! So a service's NOT_FOUND is an error, but also a success. A denied call is an error, and is neither failed nor a success.
+//!
+//! A call whose caller has waited in vain and then left is also *unanswered*. Only the instance's node knows whether the server is
+//! at fault, so `stats::verdict` decides whether such a call has failed.
 
 use super::{Insight, LoggedCall};
 use crate::{
@@ -39,7 +42,7 @@ use p2p_transport::{
 use p2p_types::{
     MethodPath, NodeId, lock,
     method::StreamingKind,
-    outcome::{CallOutcome, http_error_name},
+    outcome::{CallOutcome, MIN_TIMEOUT, http_error_name},
 };
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -86,6 +89,12 @@ struct CallFacts {
     is_abandoned: bool,
     attempts: u32,
     has_response: bool,
+    /// When its server began the response. For a TCP connection, only bytes are an answer.
+    answered: Option<Instant>,
+    /// For a TCP connection: since when its client has waited for bytes of the server.
+    awaits_bytes_since: Option<Instant>,
+    /// Whether it is in its rows already, as a TCP connection whose client has closed its side without an answer.
+    is_counted_unanswered: bool,
     /// The node of the latest attempt, or of the response; `None` before any attempt, and in the queue.
     node: Option<NodeId>,
     /// `NODE/INSTANCE`, if that has a name.
@@ -242,6 +251,7 @@ impl TrackedCall {
         facts.node = None;
         facts.instance = None;
         facts.has_response = false;
+        facts.answered = None;
     }
 
     /// Records that the client has given up, whatever status it is still sent.
@@ -259,6 +269,8 @@ impl TrackedCall {
         let mut facts = lock(&self.facts);
         facts.node = Some(node.clone());
         facts.has_response = true;
+        let is_made_by_node = status::code(headers).is_some() && reason_in(headers).is_some();
+        facts.answered = if facts.tcp || is_made_by_node { None } else { Some(Instant::now()) };
         facts.set_instance(headers.value(INSTANCE));
         if let Some(http) = &mut facts.http {
             http.status = http_call::status(headers).map(|status| status.as_u16());
@@ -310,6 +322,49 @@ impl TrackedCall {
         let facts = lock(&self.facts);
         let is_stream_at_instance = facts.node.is_some() && self.is_stream(&facts);
         if facts.has_response || is_stream_at_instance { Some(self.began) } else { None }
+    }
+
+    /// When its server began the response, if it has.
+    pub(super) fn answered(&self) -> Option<Instant> {
+        lock(&self.facts).answered
+    }
+
+    /// Whether the call is at an instance, and has waited for an answer so long that its caller would not be leaving early.
+    pub(super) fn is_waiting(&self, now: Instant) -> bool {
+        let facts = lock(&self.facts);
+        if facts.node.is_none() || facts.is_long_poll {
+            return false;
+        }
+        if facts.tcp {
+            return facts.awaits_bytes_since.is_some_and(|since| now - since >= MIN_TIMEOUT);
+        }
+        facts.answered.is_none() && !self.is_stream(&facts) && now - self.began >= MIN_TIMEOUT
+    }
+
+    /// Records that the client of a TCP connection has closed its side. Returns whether that leaves the connection unanswered. A
+    /// frozen server never closes the other side, so the statistics cannot wait for the end of the call.
+    fn record_client_close(&self, now: Instant) -> bool {
+        let is_waiting = self.is_waiting(now);
+        let mut facts = lock(&self.facts);
+        let is_unanswered = is_waiting && !facts.is_counted_unanswered;
+        facts.awaits_bytes_since = None;
+        facts.is_counted_unanswered |= is_unanswered;
+        is_unanswered
+    }
+
+    /// Records that `bytes` of a TCP connection pass at `now`, or none if that direction has ended. Returns whether the
+    /// connection has become unanswered.
+    fn record_bytes(&self, is_request: bool, bytes: usize, now: Instant) -> bool {
+        if bytes == 0 {
+            return is_request && self.record_client_close(now);
+        }
+        let mut facts = lock(&self.facts);
+        if is_request {
+            facts.awaits_bytes_since.get_or_insert(now);
+        } else {
+            facts.awaits_bytes_since = None;
+        }
+        false
     }
 
     /// How the call is judged if it ends at `now`. The call of an HTTP response is OK whatever its HTTP status, so that status
@@ -434,12 +489,21 @@ impl StatsGuard {
 
     /// Counts the bytes in the `body` of a TCP connection's request, or else of its response.
     pub fn count_bytes(&self, body: Body, is_request: bool) -> Body {
-        lock(&self.tracked_call.facts).tcp = true;
+        {
+            let mut facts = lock(&self.tracked_call.facts);
+            // The client of a new connection may wait for a greeting, as with MySQL.
+            if !facts.tcp && !facts.is_resumed {
+                facts.awaits_bytes_since = Some(self.tracked_call.began);
+            }
+            facts.tcp = true;
+        }
         let insight = self.insight.clone();
         let tracked_call = self.tracked_call.clone();
         let shard = self.shard;
         tcp::counted(body, move |bytes| {
-            let now = insight.monotonic_time(Instant::now());
+            let instant = Instant::now();
+            let is_unanswered = tracked_call.record_bytes(is_request, bytes, instant);
+            let now = insight.monotonic_time(instant);
             let [request, response] = if is_request { [bytes as u64, 0] } else { [0, bytes as u64] };
             let responded = (response > 0).then(|| Window::stamp(now));
             let mut shard = lock(&insight.shards[shard]);
@@ -447,6 +511,9 @@ impl StatsGuard {
                 row.request_bytes += request;
                 row.response_bytes += response;
                 row.last_success_ms = row.last_success_ms.max(responded);
+                row.last_answer_ms = row.last_answer_ms.max(responded);
+                row.calls += u64::from(is_unanswered);
+                row.unanswered += u64::from(is_unanswered);
             });
             shard.unexported.update(tracked_call.path.service(), |total| {
                 total.request_bytes += request;
@@ -517,12 +584,23 @@ impl Drop for StatsGuard {
         let bucket = if is_stream { None } else { Some(durations::bucket(duration) as u32) };
         // A resumed connection was counted before, so it counts again only with an error.
         let is_new = error.is_some() || !lock(&tracked_call.facts).is_resumed;
+        let is_left_by_caller = outcome == CallOutcome::Cancelled || lock(&tracked_call.facts).tcp;
+        let is_unanswered = is_left_by_caller && !failed && tracked_call.is_waiting(now);
+        let is_in_rows = lock(&tracked_call.facts).is_counted_unanswered && error.is_none();
+        let answered = tracked_call.answered().map(|at| Window::stamp(insight.monotonic_time(at)));
 
         // 1. Move the call from the calls in flight to the statistics of the last minute.
         let mut shard = lock(&insight.shards[*shard]);
         shard.in_flight.remove(*slab_key);
         tracked_call.update_rows(shard.ended.at(ended_at), |row| {
-            row.calls += u64::from(is_new);
+            if !is_in_rows {
+                row.calls += u64::from(is_new || is_unanswered);
+                row.unanswered += u64::from(is_unanswered);
+            }
+            // A timeout may be the word of the provider's node.
+            if outcome != CallOutcome::Timeout {
+                row.last_answer_ms = row.last_answer_ms.max(answered);
+            }
             if failed {
                 row.failed += 1;
                 row.last_failure_ms = stamp;
@@ -558,5 +636,46 @@ impl Drop for StatsGuard {
             lock(&insight.unserved).add(ended_at, tracked_call.path.service());
         }
         insight.records.offer(error.is_none(), || tracked_call.record(&insight.node, code, duration));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LATE: Duration = Duration::from_secs(1);
+
+    fn call_at_instance(streaming: StreamingKind, began: Instant) -> TrackedCall {
+        let call = TrackedCall::new("shop.Stock/Get".parse().unwrap(), streaming, None, began);
+        call.record_attempt(&"w1".parse().unwrap(), None);
+        call
+    }
+
+    #[test]
+    fn an_early_an_answered_and_a_long_polling_call_are_not_waiting() {
+        let began = Instant::now();
+        let call = call_at_instance(StreamingKind::Unary, began);
+        assert!(!call.is_waiting(began + MIN_TIMEOUT / 2));
+        assert!(call.is_waiting(began + LATE));
+        call.record_long_poll();
+        assert!(!call.is_waiting(began + LATE));
+
+        let answered = call_at_instance(StreamingKind::Unary, began);
+        answered.record_response(&"w1".parse().unwrap(), &HeaderMap::new());
+        assert!(!answered.is_waiting(began + LATE));
+    }
+
+    #[test]
+    fn a_pooled_connection_is_unanswered_if_its_client_closes_while_it_waits() {
+        let began = Instant::now();
+        let call = call_at_instance(StreamingKind::Unspecified, began);
+        lock(&call.facts).tcp = true;
+        call.record_bytes(true, 6, began);
+        call.record_bytes(false, 7, began);
+        assert!(!call.is_waiting(began + LATE), "it is idle");
+        call.record_bytes(true, 6, began + LATE);
+        assert!(call.is_waiting(began + 2 * LATE));
+        assert!(call.record_bytes(true, 0, began + 2 * LATE));
+        assert!(!call.record_bytes(true, 0, began + 3 * LATE), "it counts once");
     }
 }

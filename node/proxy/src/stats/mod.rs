@@ -3,17 +3,19 @@
 //! | file | contents |
 //! |---|---|
 //! | `mod` | a bounded table of rows, and the tables of the last minute |
+//! | `denials` | denied calls by entry node |
 //! | [`durations`] | their histogram |
 //! | [`hang`] | whether an HTTP server hangs |
 //! | `verdict` | which rows show a problem, and their order |
 
+mod denials;
 pub mod durations;
 pub mod hang;
 #[cfg(test)]
 mod tests;
 pub mod verdict;
 
-pub use verdict::{CALLS_MIN, EJECTED, FAILING, OVERLOADED, SLOW};
+pub use verdict::{CALLS_MIN, DOWN, EJECTED, FAILING, OVERLOADED, SLOW};
 
 use p2p_proto::v1::{Denial, StatsRow};
 use p2p_types::MonotonicTime;
@@ -30,13 +32,13 @@ pub const NOWHERE: &str = "(none)";
 
 /// The maximum length of a text in a row, in bytes.
 const TEXT_MAX: usize = 300;
-/// The maximum length of a denial's reason, which may end with a command.
-const REASON_MAX: usize = 600;
 /// The maximum number of error names in a row, which is enough for all errors of gRPC and HTTP.
 const ERRORS_MAX: usize = 32;
-/// A window has [`SLOTS`] slots of this length.
+/// The time that a [`Window`] covers.
+const WINDOW: Duration = Duration::from_secs(60);
+/// A window has [`SLOTS`] slots of this length. The oldest slot lies only partly within the window.
 const SLOT: Duration = Duration::from_secs(10);
-const SLOTS: usize = 6;
+const SLOTS: usize = 7;
 /// The newest slots, which show whether a problem is over.
 const RECENT_SLOTS: u64 = 2;
 /// The limit of rows in each slot of a window.
@@ -128,7 +130,7 @@ impl Table {
         let [.., callers] = entry(&mut self.services, key.service, services, self.limit);
         let row = entry(callers, caller, named_callers, self.limit);
         row.denied += 1;
-        row.denial = Some(bounded(denial));
+        row.denial = Some(denials::bounded(denial));
     }
 
     /// Adds a row of another table, which may come from another node.
@@ -183,6 +185,9 @@ fn add_row(to: &mut StatsRow, from: &StatsRow) {
     add(&mut to.earlier_failed, from.earlier_failed);
     add(&mut to.earlier_slow, from.earlier_slow);
     add(&mut to.in_flight, from.in_flight);
+    add(&mut to.unanswered, from.unanswered);
+    add(&mut to.earlier_unanswered, from.earlier_unanswered);
+    add(&mut to.waiting, from.waiting);
     add(&mut to.request_bytes, from.request_bytes);
     add(&mut to.response_bytes, from.response_bytes);
     // A rate that is negative, absurd or not a number is ignored.
@@ -191,10 +196,13 @@ fn add_row(to: &mut StatsRow, from: &StatsRow) {
     }
     to.last_failure_ms = to.last_failure_ms.max(from.last_failure_ms);
     to.last_success_ms = to.last_success_ms.max(from.last_success_ms);
+    to.last_answer_ms = to.last_answer_ms.max(from.last_answer_ms);
     to.state_seconds = to.state_seconds.or(from.state_seconds);
     to.tcp |= from.tcp;
     to.http |= from.http;
     to.hangs |= from.hangs;
+    to.is_stalled |= from.is_stalled;
+    to.is_last_resort |= from.is_last_resort;
     add_errors(&mut to.errors, &from.errors);
     add_errors(&mut to.earlier_errors, &from.earlier_errors);
     for (bucket, count) in from.durations.range(..durations::BUCKETS as u32) {
@@ -203,14 +211,7 @@ fn add_row(to: &mut StatsRow, from: &StatsRow) {
     fill_if_empty(&mut to.state, &from.state);
     fill_if_empty(&mut to.problem, &from.problem);
     fill_if_empty(&mut to.why, &from.why);
-    if let Some(denial) = &from.denial {
-        to.denial = Some(bounded(denial));
-    }
-}
-
-fn bounded(denial: &Denial) -> Denial {
-    let cut = |text: &str, max| text[..text.floor_char_boundary(max)].to_owned();
-    Denial { entry_node: cut(&denial.entry_node, TEXT_MAX), reason: cut(&denial.reason, REASON_MAX) }
+    denials::add(to, from);
 }
 
 fn add_errors(to: &mut BTreeMap<String, u64>, from: &BTreeMap<String, u64>) {
@@ -229,7 +230,7 @@ fn fill_if_empty(to: &mut String, from: &str) {
     }
 }
 
-/// The tables of the last 50 to 60 seconds.
+/// The tables of the last minute.
 #[derive(Debug, Default)]
 pub struct Window {
     slots: [Option<Slot>; SLOTS],
@@ -248,16 +249,46 @@ impl Slot {
     /// sum of slots, a count minus its `earlier_` field is then the recent part, which shows whether a problem is over.
     fn into_rows(self, now: MonotonicTime) -> impl Iterator<Item = StatsRow> {
         let is_earlier = self.number + RECENT_SLOTS <= slot_at(now);
-        self.table.into_rows().map(move |mut row| {
+        let end = MonotonicTime::at(Duration::from_secs((self.number + 1) * SLOT.as_secs()));
+        let within_window = WINDOW.saturating_sub(now.since(end));
+        self.table.into_rows().filter_map(move |mut row| {
+            if within_window < SLOT {
+                keep_part(&mut row, within_window);
+                if row.calls == 0 && row.request_bytes == 0 && row.response_bytes == 0 {
+                    return None;
+                }
+            }
             if is_earlier {
                 row.earlier_calls = row.calls;
                 row.earlier_failed = row.failed;
                 row.earlier_errors = row.errors.clone();
+                row.earlier_unanswered = row.unanswered;
                 row.earlier_slow = verdict::slow_calls(&row);
             }
-            row
+            Some(row)
         })
     }
+}
+
+/// Reduces the counts of a slot's `row` to those of a `part` of the slot, as if its calls had come evenly.
+fn keep_part(row: &mut StatsRow, part: Duration) {
+    let reduced = |count: u64| {
+        let rounded = (u128::from(count) * part.as_millis() + SLOT.as_millis() / 2) / SLOT.as_millis();
+        u64::try_from(rounded).unwrap_or(count)
+    };
+    // The calls are summed from their parts, so that rounding invents no call without an error.
+    let without_error = row.calls.saturating_sub(row.errors.values().sum());
+    for count in row.errors.values_mut().chain(row.durations.values_mut()) {
+        *count = reduced(*count);
+    }
+    row.errors.retain(|_, count| *count > 0);
+    row.durations.retain(|_, count| *count > 0);
+    row.calls = reduced(without_error) + row.errors.values().sum::<u64>();
+    for count in [&mut row.failed, &mut row.denied, &mut row.unanswered] {
+        *count = reduced(*count).min(row.calls);
+    }
+    row.request_bytes = reduced(row.request_bytes);
+    row.response_bytes = reduced(row.response_bytes);
 }
 
 fn slot_at(now: MonotonicTime) -> u64 {
@@ -282,9 +313,9 @@ impl Window {
     /// A copy of its rows, with their rates. The clock's origin is when counting began.
     pub fn rows(&self, now: MonotonicTime) -> impl Iterator<Item = StatsRow> + use<> {
         let first = slot_at(now).saturating_sub(SLOTS as u64 - 1);
-        let began = MonotonicTime::at(Duration::from_secs(first * SLOT.as_secs()));
+        let covered = now.since(MonotonicTime::at(Duration::ZERO)).min(WINDOW);
         // At least a second, or the first calls after a start would be divided by almost zero.
-        let seconds = now.since(began).as_secs_f64().max(1.0);
+        let seconds = covered.as_secs_f64().max(1.0);
         let mut slots: Vec<_> =
             self.slots.iter().flatten().filter(|slot| slot.number >= first).cloned().collect();
         // A sum keeps the denial that is added last.
@@ -295,6 +326,7 @@ impl Window {
             calls_per_second: row.calls as f64 / seconds,
             last_failure_ms: row.last_failure_ms.map(relative),
             last_success_ms: row.last_success_ms.map(relative),
+            last_answer_ms: row.last_answer_ms.map(relative),
             ..row
         })
     }

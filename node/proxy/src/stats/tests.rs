@@ -32,10 +32,10 @@ proptest! {
         let mut all = Table::new(limit);
         nodes.iter().flat_map(|node| node.rows(at(now))).for_each(|row| all.add(&row));
         let rows = all.into_report();
-        let recent = times.iter().filter(|time| **time / 10 + 5 >= now / 10).count() as u64;
+        let in_slots = |slots: u64| times.iter().filter(|time| **time / 10 + slots > now / 10).count() as u64;
         for by in DIMENSIONS {
             let rows = || rows.iter().filter(|row| row.by == by);
-            prop_assert_eq!(rows().map(|row| row.calls).sum::<u64>(), recent);
+            prop_assert!((in_slots(6)..=in_slots(7)).contains(&rows().map(|row| row.calls).sum::<u64>()));
             prop_assert!(rows().count() <= 2 * limit + 1);
         }
     }
@@ -173,4 +173,85 @@ fn failed_calls_outrank_an_ejection() {
 fn an_ejection_outranks_slow_calls() {
     assert_eq!(judged_after_report("", None)[0], SLOW);
     assert_eq!(judged_after_report(EJECTED, None), [EJECTED, "reported"]);
+}
+
+#[test]
+fn a_steady_rate_shows_as_the_calls_of_a_whole_minute() {
+    let mut window = Window::default();
+    for second in 0..200 {
+        (0..15).for_each(|_| count(window.at(at(second)), "s", ["get", "w1", "web"], 2, None));
+        let totals = window.rows(at(second + 1)).filter(|row| Dimension::Service.includes(row));
+        assert_eq!(totals.map(|row| row.calls).sum::<u64>(), 15 * (second + 1).min(60), "{second}");
+    }
+}
+
+fn published(name: &str, state: &str) -> StatsRow {
+    let [service, by, name, state] = ["s", "instance", name, state].map(str::to_owned);
+    StatsRow { service, by, name, state, ..StatsRow::default() }
+}
+
+/// The report after `web` has left 10 calls unanswered at `w1`, where 2 more are waiting.
+fn report_of_unanswered(instances: &[StatsRow]) -> Vec<StatsRow> {
+    let mut table = Table::new(9);
+    table.update(Key { service: "s", names: ["get", "w1", "web"] }, |row| {
+        row.calls = 10;
+        row.unanswered = 10;
+        row.waiting = 2;
+        row.errors.insert("CANCELLED".to_owned(), 10);
+    });
+    for instance in instances {
+        table.add(instance);
+    }
+    table.into_report()
+}
+
+fn total(rows: &[StatsRow]) -> &StatsRow {
+    rows.iter().find(|row| Dimension::Service.includes(row)).unwrap()
+}
+
+#[test]
+fn unanswered_calls_fail_only_while_their_instance_is_stalled() {
+    let stalled = |name| StatsRow { is_stalled: true, ..published(name, "not_serving") };
+    let rows = report_of_unanswered(&[stalled("w1")]);
+    assert!(rows.iter().all(|row| row.failed == 12 && row.calls == 12 && !row.problem.is_empty()));
+    assert_eq!(total(&rows).errors, BTreeMap::from([("UNAVAILABLE".to_owned(), 12)]));
+
+    let failed = |instances: &[StatsRow]| total(&report_of_unanswered(instances)).failed;
+    assert_eq!(failed(&[stalled("w1/blue")]), 12);
+    assert_eq!(failed(&[stalled("w1"), published("w2", "serving")]), 10);
+    assert_eq!(failed(&[published("w1", "serving"), stalled("w2")]), 0);
+    assert_eq!(failed(&[published("w1", "not_serving")]), 0);
+}
+
+#[test]
+fn a_service_is_down_while_no_instance_serves() {
+    let is_down = |instances: &[StatsRow]| total(&report_of_unanswered(instances)).problem == DOWN;
+    let last_resort = |answered_seconds_ago: i64| StatsRow {
+        is_last_resort: true,
+        state_seconds: Some(5),
+        last_answer_ms: Some(-1000 * answered_seconds_ago),
+        ..published("w1", "not_serving")
+    };
+    assert!(is_down(&[published("w1", "draining")]));
+    assert!(is_down(&[StatsRow { hangs: true, ..published("w1", "serving") }]));
+    assert!(is_down(&[last_resort(9)]));
+    assert!(!is_down(&[last_resort(1)]));
+    assert!(!is_down(&[published("w1", "draining"), published("w2", "serving")]));
+    assert!(!is_down(&[]));
+}
+
+#[test]
+fn a_repaired_service_says_so_while_its_row_has_failures() {
+    let mut window = Window::default();
+    let names = ["get", "w1", "web"];
+    (0..9).for_each(|_| count(window.at(at(5)), "s", names, 2, Some("INTERNAL")));
+    window.at(at(5)).update(Key { service: "s", names }, |row| row.last_failure_ms = Some(5000));
+    (0..9).for_each(|_| count(window.at(at(30)), "s", names, 2, None));
+    let mut table = Table::new(9);
+    for row in window.rows(at(30)) {
+        table.add(&row);
+    }
+    let rows = table.into_report();
+    assert_eq!(total(&rows).problem, "");
+    assert_eq!(total(&rows).why, "it has recovered: the last call failed 25 s ago");
 }

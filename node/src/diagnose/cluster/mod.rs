@@ -18,7 +18,7 @@ mod members;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use calls::of_calls;
+pub(crate) use calls::{mark_services_without_provider, of_calls};
 pub use denials::of_refusing_listener;
 pub use members::{
     cut_off, has_provider, of_broken_names, of_busy_name, of_closed_port, of_dropped_data, of_listener,
@@ -52,7 +52,7 @@ pub enum FindingKind {
     AllDenied,
     /// Many calls of a service fail.
     ServiceFailing,
-    /// No instance of an HTTP service responds.
+    /// All instances of a service hang, or are last resorts that answer nothing.
     ServiceHung,
     /// A listener drops what its clients have written.
     ListenerDropsData,

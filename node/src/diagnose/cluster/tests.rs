@@ -209,14 +209,51 @@ fn a_service_hangs_if_no_serving_instance_responds() {
 }
 
 #[test]
-fn the_fix_of_what_is_dead_or_hangs_says_to_start_it() {
+fn a_service_hangs_once_all_its_last_resorts_have_been_silent_for_30_seconds() {
+    let last_resort = |name, failing_seconds, last_answer_ms| StatsRow {
+        problem: p2p_proxy::stats::FAILING.to_owned(),
+        is_last_resort: true,
+        state_seconds: Some(failing_seconds),
+        last_answer_ms,
+        ..instance(name, "not_serving", false)
+    };
+    let hangs = |rows: &[StatsRow]| kinds(&[], rows, 0) == ["service_hung"];
+    assert!(hangs(&[last_resort("w1", 30, None)]));
+    assert!(hangs(&[last_resort("w1", 99, Some(-30_000)), instance("w2", "draining", false)]));
+    assert!(!hangs(&[last_resort("w1", 29, None)]));
+    assert!(!hangs(&[last_resort("w1", 99, Some(-29_000))]));
+    assert!(!hangs(&[last_resort("w1", 99, None), last_resort("w2", 5, None)]));
+    assert!(!hangs(&[last_resort("w1", 99, None), instance("w2", "serving", false)]));
+
+    let pattern = StatsRow { service: "shop.*".to_owned(), ..last_resort("w1", 99, None) };
+    assert!(hangs(std::slice::from_ref(&pattern)));
+    let answering = StatsRow { last_answer_ms: Some(0), ..instance("w1", "", false) };
+    assert!(!hangs(&[pattern, answering]));
+}
+
+#[test]
+fn a_service_whose_only_host_is_down_is_down() {
+    let mut rows = rows(&[(5, &[SERVED])]);
+    let members = [host(MemberState::Down, None)];
+    let findings = of_cluster(&members, &rows, &BTreeSet::new(), Policy::empty(), Vec::new(), 0);
+    mark_services_without_provider(&mut rows, &findings);
+    assert_eq!([&rows[0].by, &rows[0].problem], ["service", "down"]);
+}
+
+#[test]
+fn a_fix_begins_with_what_a_viewer_may_run_and_says_who_does_the_rest() {
     let fix = |state, hangs| {
         let failing = StatsRow { hangs, ..instance("w1", state, true) };
         of_calls(&[failing, instance("w2", "serving", false)], &[]).remove(0).fix
     };
-    assert!(fix("not_serving", false).starts_with("start its server"));
-    assert!(fix("not_serving", true).starts_with("restart its server"));
-    assert!(fix("serving", true).starts_with("restart its server"));
+    let for_viewer = "`p2pctl services stats shop.Stock --by instance` shows each instance; as root on w1, ";
+    for (state, hangs) in [("not_serving", false), ("not_serving", true), ("serving", true)] {
+        let fix = fix(state, hangs);
+        assert!(fix.starts_with(for_viewer) && !fix.contains("start its server"), "{fix}");
+        assert_eq!(fix.contains("restart it"), hangs, "{fix}");
+    }
+    let dead = members::without_provider(&[host(MemberState::Alive, Some("not_serving"))], &[], 0).remove(0);
+    assert!(dead.fix.contains("as root on w1, delete its entry in the node's configuration"), "{}", dead.fix);
     assert!(fix("serving", false).contains("p2pctl rpc tap"));
     assert!(of_member("w1", MemberState::Down).unwrap().fix.starts_with("start its host"));
     assert!(cut_off("c1", 2, &[("w1", ""), ("w2", "")]).unwrap().fix.contains("start them"));

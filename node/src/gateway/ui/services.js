@@ -105,8 +105,10 @@ function drawServices() {
     const callers = affected.has(row.service) ? `; ${plural(affected.get(row.service).length, "caller")} affected` : "";
     return el("p", {}, problem(row), el("span.dim", {}, " ", ...withCode(row.why), callers));
   };
+  // A reason without a problem says that the failures in the row are over.
+  const recovery = (row) => (row?.why && !row.problem ? el("p.dim", {}, row.why) : undefined);
   table($("services"), [
-    ["Service", ".id", ({ service, row }) => [el("button.link", { "data-service": service }, service), isDown(row) ? outage(row) : undefined]],
+    ["Service", ".id", ({ service, row }) => [el("button.link", { "data-service": service }, service), isDown(row) ? outage(row) : recovery(row)]],
     [stats ? "Healthy" : "Serving", "", serving],
     ...figures(({ row }) => row),
     ["Instances", ".w2", ({ instances }) => [

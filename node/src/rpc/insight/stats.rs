@@ -21,8 +21,11 @@ use p2p_proto::v1::{
     Finding, GetNodeStatsRequest, MemberState, ServiceInfo, ServiceProvider, Stats, StatsRow,
     insight_service_client::InsightServiceClient,
 };
-use p2p_proxy::{insight::Insight, stats::Table};
-use p2p_types::{NodeId, ServiceName, unix::unix_now};
+use p2p_proxy::{
+    insight::Insight,
+    stats::{FAILING, Table},
+};
+use p2p_types::{NodeId, Protocol, ServiceName, unix::unix_now};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -68,16 +71,23 @@ impl Statistics {
             for provider in &service.providers {
                 let problem = self.instances.problem(service, provider);
                 let state_seconds = self.instances.state_seconds(service, provider);
-                if problem.is_none() && state_seconds.is_none() {
+                let upstream = self.instances.own_upstream(service, provider);
+                let is_last_resort = upstream.is_some() && provider.condition == "unresponsive";
+                if problem.is_none() && state_seconds.is_none() && !is_last_resort {
                     continue;
                 }
                 let InstanceProblem { kind, reason } = problem.unwrap_or_default();
-                let hangs =
-                    self.instances.own_upstream(service, provider).is_some_and(|upstream| upstream.hangs);
+                let hangs = upstream.is_some_and(|upstream| upstream.hangs);
+                // The clients of a plain TCP server may expect no answer.
+                let owes_answers = upstream.is_some_and(|upstream| {
+                    service.protocol != Protocol::Tcp.as_str() || !upstream.database.is_empty()
+                });
                 table.add(&StatsRow {
                     problem: kind.to_owned(),
                     why: reason,
                     hangs,
+                    is_stalled: kind == FAILING && owes_answers,
+                    is_last_resort,
                     state_seconds,
                     ..row_of(service, provider)
                 });
@@ -146,8 +156,8 @@ impl Statistics {
         // The instances are added again, now with their states, which may have changed during the round.
         instance_rows(self.services.list()).for_each(|row| table.add(&row));
         // The table is dropped before the members are listed, since each takes megabytes in a large cluster.
-        let rows = table.into_report();
-        let nodes = members_as_routed(&self.local.gossip);
+        let mut rows = table.into_report();
+        let nodes = members_as_routed(&self.local.gossip, &self.services.registry);
         let mut missing = BTreeMap::new();
         let mut running = BTreeSet::from([self.local.id.as_str()]);
         for member in nodes.iter().filter(|node| !node.evicted && node.node_id != self.local.id.as_str()) {
@@ -173,6 +183,7 @@ impl Statistics {
                     findings::of_cluster(&nodes, &rows, &admitted, &policy, reported, now)
                 }
             };
+        findings::mark_services_without_provider(&mut rows, &findings);
         let degraded = Some(!findings.is_empty());
         Stats { rows, missing, findings, degraded, ..Stats::default() }
     }
@@ -194,9 +205,11 @@ impl Gathered {
         self.admitted.extend(names.take(ADMITTED_MAX).cloned());
         self.reported.extend(findings::reported_by(node.as_str(), &stats.findings));
         for mut row in stats.rows {
-            // Only an instance's own node knows for how long it has had its state.
+            // Only an instance's own node knows how the instance is doing, and for how long.
             if row.name.split('/').next() != Some(node.as_str()) {
                 row.state_seconds = None;
+                row.is_stalled = false;
+                row.is_last_resort = false;
             }
             self.add_row(row);
         }

@@ -117,6 +117,14 @@ pub(crate) fn percent(share: f64) -> String {
     if share > 0.0 && share < 0.01 { "<1%".to_owned() } else { units::percent(Some(share)) }
 }
 
+/// The problem of `row`. A reason without a problem says that its failures are over.
+fn problem(row: &StatsRow) -> Cell {
+    if row.problem.is_empty() && !row.why.is_empty() {
+        return Cell::new("recovered", Tone::Good);
+    }
+    Cell::new(row.problem.as_str(), Tone::Bad)
+}
+
 /// The most frequent statuses with their shares.
 fn statuses(row: &StatsRow) -> String {
     let mut errors = Vec::from_iter(&row.errors);
@@ -168,7 +176,7 @@ fn table(rows: &[StatsRow], group_title: Option<&'static str>) -> Table {
             let bytes = if row.tcp { format!("{received} in, {sent} out") } else { String::new() };
             cells.push(bytes.into());
         }
-        cells.extend([Cell::new(row.problem.as_str(), Tone::Bad), statuses(row).into()]);
+        cells.extend([problem(row), statuses(row).into()]);
         if has_states {
             cells.push(state(row).into());
         }

@@ -50,9 +50,9 @@ impl FailureContext {
         }
     }
 
-    /// Whether the failed calls of `row` are a problem.
-    pub fn is_failing(&self, row: &StatsRow) -> bool {
-        self.failure(row).is_some()
+    /// The evidence, if the failed calls of `row` are a problem.
+    pub fn evidence(&self, row: &StatsRow) -> Option<String> {
+        Some(self.failure(row)?.evidence)
     }
 
     /// The problem of `row` if a twentieth of its calls have failed, and the failures are not over.

@@ -7,12 +7,17 @@
 //! |---|---|
 //! | `mod` | the steps of the verdict, which problem outranks which, and the order of rows |
 //! | `failures` | when failed calls are a problem |
+//! | `unanswered` | when calls without an answer count as failed |
+//! | `outage` | when a service is down |
 //! | `slowness` | when slow calls are a problem |
 
 mod failures;
+mod outage;
 mod slowness;
+mod unanswered;
 
 pub use failures::FailureContext;
+pub use outage::{SILENCE_SECONDS, has_answered_within, serves};
 pub(super) use slowness::slow_calls;
 
 use super::{durations::quantile, is_instance};
@@ -20,6 +25,8 @@ use p2p_proto::v1::StatsRow;
 use slowness::Baseline;
 use std::cmp::Ordering;
 
+/// No instance of the service serves.
+pub const DOWN: &str = "down";
 /// Many of its calls fail.
 pub const FAILING: &str = "failing";
 /// The instance refuses calls for lack of capacity, or lets them time out.
@@ -44,6 +51,8 @@ struct Problem {
 
 /// Completes the `rows` of one service, the first of which is its total.
 pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
+    let outage = outage::evidence(&rows);
+    unanswered::count_as_failed(&mut rows, outage.is_some());
     for row in &mut rows {
         row.p50_seconds = quantile(&row.durations, 0.5);
         row.p99_seconds = quantile(&row.durations, 0.99);
@@ -61,7 +70,24 @@ pub(super) fn judge(mut rows: Vec<StatsRow>) -> Vec<StatsRow> {
         row.durations.clear();
     }
     copy_worst_instance_to_total(&mut rows);
+    if let Some(total) = rows.first_mut() {
+        if let Some(evidence) = outage {
+            DOWN.clone_into(&mut total.problem);
+            total.why = evidence;
+        }
+        note_recovery(total);
+    }
     rows
+}
+
+/// Failures stay in a row for a minute, but its problem ends soon after the last failure. Meanwhile, the row says so.
+fn note_recovery(total: &mut StatsRow) {
+    if !total.problem.is_empty() || total.failed < CALLS_MIN || total.failed > total.earlier_failed {
+        return;
+    }
+    if let Some(millis) = total.last_failure_ms {
+        total.why = format!("it has recovered: the last call failed {} s ago", millis.unsigned_abs() / 1000);
+    }
 }
 
 /// The problem that the calls of `row` show, if it outranks the problem that its node may have reported. A failed check says

@@ -7,7 +7,7 @@
 use super::{counts::CallCounter, slots::TicketQueue};
 use crate::{database::Symptoms, endpoint::monotonic_time, stats::hang::HangState, upstream::UpstreamId};
 use p2p_transport::count::GuardCount;
-use p2p_types::{MonotonicTime, lock};
+use p2p_types::{MonotonicTime, lock, outcome::MIN_TIMEOUT};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -106,9 +106,9 @@ impl Default for HangDetector {
 
 impl HangDetector {
     /// Starts the wait for a response. If the returned guard is dropped before [`AwaitedResponse::end`], the request is
-    /// abandoned.
+    /// abandoned, unless its caller has left before even a healthy server has to respond.
     pub(crate) fn start_wait(&self) -> AwaitedResponse<'_> {
-        AwaitedResponse { detector: Some(self) }
+        AwaitedResponse { detector: Some(self), began: now() }
     }
 
     /// Starts anew, after a response or for a new process.
@@ -126,6 +126,7 @@ impl HangDetector {
 pub(crate) struct AwaitedResponse<'a> {
     /// `None` if the drop is to record nothing.
     detector: Option<&'a HangDetector>,
+    began: MonotonicTime,
 }
 
 impl AwaitedResponse<'_> {
@@ -145,8 +146,10 @@ impl AwaitedResponse<'_> {
 
 impl Drop for AwaitedResponse<'_> {
     fn drop(&mut self) {
-        if let Some(detector) = self.detector {
-            lock(&detector.0).abandon(now());
+        let Some(detector) = self.detector else { return };
+        let left_at = now();
+        if left_at.since(self.began) >= MIN_TIMEOUT {
+            lock(&detector.0).abandon(left_at);
         }
     }
 }
