@@ -383,6 +383,11 @@ impl LiveConfig {
         self.parts.listeners.forget_taken_ports();
         self.parts.listeners.open(&self.config(), listeners);
         *applied = self.record(prepared);
+        drop(applied);
+        for warning in self.parts.upstreams.password_warnings().await {
+            tracing::warn!(%warning, "check the new configuration");
+            report.warnings.push(warning);
+        }
         Ok(report)
     }
 

@@ -47,6 +47,16 @@ impl Database {
         }
     }
 
+    /// How to make the server ask for a password, if the node can tell that it asks for none.
+    pub fn how_to_require_password(self) -> Option<&'static str> {
+        match self {
+            Self::Postgres => Some("replace `trust` with `scram-sha-256` in pg_hba.conf"),
+            Self::MySql => Some("drop the anonymous accounts, such as ''@'HOST'"),
+            Self::Redis => Some("set requirepass"),
+            Self::Memcached | Self::Amqp => None,
+        }
+    }
+
     /// The name of its protocol, for messages.
     pub fn name(self) -> &'static str {
         match self {

@@ -65,6 +65,9 @@ pub const CLUSTER_ALPN: &[u8] = b"p2p-cluster";
 pub const POLICY_CONFLICT: &str = "newer_version";
 /// The key in an error's details that has the settings which a refused registration would drop, as a JSON object.
 pub const DROPPED_SETTINGS: &str = "dropped_settings";
+/// The key in an error's details that marks the refused registration of a server which asks for no password. Its value is as
+/// for [`DROPPED_SETTINGS`].
+pub const PASSWORDLESS: &str = "passwordless";
 /// The maximum size of the policy's document, in bytes.
 pub const MAX_POLICY_BYTES: usize = 256 * 1024;
 

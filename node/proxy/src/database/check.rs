@@ -1,12 +1,12 @@
 //! What a health check sends to each kind of server, and what the response means. No check has credentials, so an error passes
 //! unless it means that the server accepts no clients from this node.
 
-use super::Database;
+use super::{Database, mysql};
 
 /// The most bytes that are read for one response.
 pub const RESPONSE_MAX: usize = 4096;
 /// The user whom a check names, and whom the server's log shows.
-const USER: &[u8] = b"p2p_check\0";
+pub(super) const USER: &[u8] = b"p2p_check\0";
 
 /// What a response says of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,8 +26,6 @@ pub enum CheckResult {
 pub enum CheckStep {
     /// Reads more of the response.
     Read,
-    /// Sends these bytes, and reads a new response.
-    Reply(Vec<u8>),
     /// Ends the check with this result.
     End(CheckResult),
 }
@@ -48,7 +46,7 @@ pub fn request(database: Database) -> Vec<u8> {
 pub fn next_step(database: Database, response: &[u8]) -> CheckStep {
     let step = match database {
         Database::Postgres => postgres(response),
-        Database::MySql => mysql(response),
+        Database::MySql => mysql::read_greeting(response),
         Database::Redis => line(response).map(redis),
         Database::Memcached => line(response).map(memcached),
         Database::Amqp => amqp(response),
@@ -60,10 +58,14 @@ pub fn next_step(database: Database, response: &[u8]) -> CheckStep {
     }
 }
 
-/// What a check sends last.
-pub fn farewell(database: Database) -> Vec<u8> {
-    const COM_QUIT: u8 = 1;
-    if database == Database::MySql { mysql_packet(0, &[COM_QUIT]) } else { Vec::new() }
+/// Whether the `response` to a check says that the server asks for no password. MySQL says so only after a login.
+pub(crate) fn needs_no_password(database: Database, response: &[u8]) -> bool {
+    const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
+    match database {
+        Database::Postgres => response.starts_with(AUTHENTICATION_OK),
+        Database::Redis => response.starts_with(b"+PONG"),
+        Database::MySql | Database::Memcached | Database::Amqp => false,
+    }
 }
 
 const READY: CheckStep = CheckStep::End(CheckResult::Ready);
@@ -95,57 +97,6 @@ fn postgres(response: &[u8]) -> Option<CheckStep> {
         return Some(CheckStep::End(CheckResult::NotReady(text(field(b"M").unwrap_or_default()))));
     }
     Some(READY)
-}
-
-/// Takes the handshake to its end, since the server blocks a host that leaves 100 of them unfinished.
-fn mysql(response: &[u8]) -> Option<CheckStep> {
-    const GREETING: u8 = 10;
-    const OK: u8 = 0;
-    const ERROR: u8 = 0xff;
-    /// No login has that many packets.
-    const SEQUENCE_MAX: u8 = 16;
-    let (&[low, middle, high, sequence], rest) = response.split_first_chunk()?;
-    let length = u32::from_le_bytes([low, middle, high, 0]) as usize;
-    if length == 0 || length > RESPONSE_MAX || sequence > SEQUENCE_MAX {
-        return Some(OTHER_PROTOCOL);
-    }
-    let (&kind, body) = rest.get(..length)?.split_first()?;
-    Some(match (sequence, kind) {
-        (_, ERROR) => CheckStep::End(mysql_error(body)),
-        (0, GREETING) => CheckStep::Reply(mysql_login()),
-        (0, _) => OTHER_PROTOCOL,
-        (_, OK) => READY,
-        // Another method of authentication requests the password, which is empty.
-        _ => CheckStep::Reply(mysql_packet(sequence + 1, &[])),
-    })
-}
-
-fn mysql_error(body: &[u8]) -> CheckResult {
-    const SERVER_SHUTDOWN: u16 = 1053;
-    const HOST_IS_BLOCKED: u16 = 1129;
-    const HOST_NOT_PRIVILEGED: u16 = 1130;
-    let Some((code, message)) = body.split_first_chunk() else { return CheckResult::OtherProtocol };
-    match u16::from_le_bytes(*code) {
-        SERVER_SHUTDOWN => CheckResult::NotReady(text(message)),
-        HOST_IS_BLOCKED | HOST_NOT_PRIVILEGED => CheckResult::RefusesAddress(text(message)),
-        _ => CheckResult::Ready,
-    }
-}
-
-fn mysql_login() -> Vec<u8> {
-    /// `CLIENT_LONG_PASSWORD`, `CLIENT_PROTOCOL_41`, `CLIENT_SECURE_CONNECTION` and `CLIENT_PLUGIN_AUTH`.
-    const CAPABILITIES: u32 = 0x0008_8201;
-    const PACKET_MAX: u32 = 1 << 24;
-    const UTF8: &[u8] = &[33];
-    const RESERVED: &[u8] = &[0; 23];
-    const NO_PASSWORD: &[u8] = &[0];
-    let limits = [CAPABILITIES.to_le_bytes(), PACKET_MAX.to_le_bytes()].concat();
-    mysql_packet(1, &[&limits, UTF8, RESERVED, USER, NO_PASSWORD, b"mysql_native_password\0"].concat())
-}
-
-fn mysql_packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
-    let length = u8::try_from(payload.len()).expect("it is short");
-    [&[length, 0, 0, sequence], payload].concat()
 }
 
 /// The first line of `response`, once it is complete.
@@ -181,6 +132,7 @@ fn amqp(response: &[u8]) -> Option<CheckStep> {
 
 /// Reads `response` as that of each server. For the fuzz targets.
 pub fn fuzz(response: &[u8]) {
+    mysql::fuzz(response);
     for database in Database::ALL {
         assert!(next_step(database, response) != CheckStep::Read || response.len() < RESPONSE_MAX);
     }
@@ -196,7 +148,7 @@ mod tests {
     }
 
     fn mysql_error(sequence: u8, code: u16, message: &str) -> Vec<u8> {
-        mysql_packet(sequence, &[&[0xff][..], &code.to_le_bytes(), message.as_bytes()].concat())
+        mysql::packet(sequence, &[&[0xff][..], &code.to_le_bytes(), message.as_bytes()].concat())
     }
 
     fn responses() -> Vec<(Database, Vec<u8>, CheckStep)> {
@@ -206,9 +158,7 @@ mod tests {
             (Postgres, b"R\0\0\0\x08\0\0\0\x03".to_vec(), READY),
             (Postgres, postgres_error("53300", "too many clients"), READY),
             (Postgres, postgres_error("57P03", "starting up"), not_ready("starting up")),
-            (MySql, mysql_packet(0, b"\x0a11.4\0"), CheckStep::Reply(mysql_login())),
-            (MySql, mysql_packet(2, b"\xfecaching_sha2_password\0"), CheckStep::Reply(vec![0, 0, 0, 3])),
-            (MySql, mysql_packet(2, &[0; 7]), READY),
+            (MySql, mysql::packet(0, b"\x0a11.4\0"), READY),
             (MySql, mysql_error(2, 1045, "Access denied"), READY),
             (MySql, mysql_error(0, 1040, "Too many connections"), READY),
             (MySql, mysql_error(0, 1053, "shutdown"), not_ready("shutdown")),
@@ -237,6 +187,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn only_a_server_that_lets_the_check_in_needs_no_password() {
+        assert!(needs_no_password(Postgres, b"R\0\0\0\x08\0\0\0\0E"));
+        assert!(!needs_no_password(Postgres, b"R\0\0\0\x08\0\0\0\x03"));
+        assert!(needs_no_password(Redis, b"+PONG\r\n"));
+        assert!(!needs_no_password(Redis, b"-NOAUTH Authentication required.\r\n"));
     }
 
     #[test]

@@ -4,14 +4,17 @@
 //! |---|---|
 //! | `mod` | how each kind is checked while it is healthy |
 //! | `check` | what a check sends to each, and what the response means |
+//! | `mysql` | MySQL's greeting, and the login that follows it |
 //! | `silence` | whether a server leaves its clients without a response |
 //! | `symptoms` | what in the traffic of a server calls for a check |
 
 mod check;
+pub(crate) mod mysql;
 mod silence;
 mod symptoms;
 
-pub use check::{CheckResult, CheckStep, RESPONSE_MAX, farewell, fuzz, next_step, request};
+pub(crate) use check::needs_no_password;
+pub use check::{CheckResult, CheckStep, RESPONSE_MAX, fuzz, next_step, request};
 pub use symptoms::Symptoms;
 
 use p2p_types::Database;

@@ -113,6 +113,11 @@ impl Upstreams {
         change::new_provider::warnings(&self.configured.hosting, configured)
     }
 
+    /// The warnings about configured databases that let the node in without a password. Asks each, for at most two seconds.
+    pub async fn password_warnings(&self) -> Vec<String> {
+        change::passwordless::configured_warnings(&self.hosting).await
+    }
+
     /// Starts the configured and the registered upstreams: all of them at the start, later only the changed upstreams. Returns
     /// whether anything has changed. Unchanged upstreams and calls in flight are not affected.
     pub async fn reconfigure(&self, configured: Vec<Definition>) -> bool {

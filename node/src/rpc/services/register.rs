@@ -24,6 +24,7 @@ pub(in crate::rpc) struct Registration {
     ca_pem: Bytes,
     lease: Duration,
     kept_settings: KeptSettings,
+    require_password: bool,
 }
 
 impl From<RegisterWithOptionsRequest> for Registration {
@@ -62,6 +63,7 @@ impl From<RegisterWithOptionsRequest> for Registration {
             ca_pem: service.ca_pem,
             lease: Duration::from_secs(service.lease_seconds),
             kept_settings,
+            require_password: request.require_password,
         }
     }
 }
@@ -117,7 +119,8 @@ pub(in crate::rpc) async fn register(
     check_is_not_this_node(running, &definition.settings)?;
 
     let lease = if registration.lease.is_zero() { None } else { Some(registration.lease) };
-    let terms = RegistrationTerms { actor, lease, kept_settings: registration.kept_settings };
+    let Registration { kept_settings, require_password, .. } = registration;
+    let terms = RegistrationTerms { actor, lease, kept_settings, require_password };
     let registered = user_services.upstreams.add(definition, terms).await?;
     let services = served_by(user_services.list(), &registered.names);
     Ok(RegisterServiceResponse {

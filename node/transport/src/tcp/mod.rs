@@ -16,6 +16,7 @@
 //! | `parked` | a socket between two calls |
 //! | `messages` | bytes to messages, and back |
 //! | `socket` | a socket that is reset unless it ends cleanly |
+//! | `unused` | a server's socket that its owner takes back if the client sends nothing |
 //! | `keepalive` `handshake_guard` | detects a vanished host; the same during a handshake |
 //! | `quick_ack` | sends the ACK that a program waits for |
 //! | `diag` | queries the kernel about a socket |
@@ -32,10 +33,11 @@ mod provider;
 mod pump;
 pub(crate) mod quick_ack;
 mod socket;
+mod unused;
 
 pub use caller::{CallerEnd, call, check_accepted, forward};
 pub use handshake_guard::HandshakeGuard;
-pub use keepalive::{Keepalive, is_acknowledged};
+pub use keepalive::{Keepalive, enable as enable_keepalive, is_acknowledged};
 pub use messages::fuzz_decoder;
 pub use owner::owner;
 pub use parked::{Detachable, ParkId, Parked, Resume};

@@ -3,7 +3,7 @@
 //! The socket carries one end of a forwarded connection. If that breaks elsewhere, a normal close would make the program take a
 //! part of the data for the whole.
 
-use super::{keepalive, quick_ack::TimedAck};
+use super::{keepalive, quick_ack::TimedAck, unused::Unused};
 use rustix::net::{
     Shutdown, shutdown,
     sockopt::{set_socket_linger, set_socket_reuseport},
@@ -73,7 +73,7 @@ pub struct Socket(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    reader: std::sync::Mutex<(OwnedReadHalf, TimedAck)>,
+    reader: std::sync::Mutex<Reader>,
     /// `None` only while the socket is dropped.
     writer: Option<OwnedWriteHalf>,
     /// Whether a write or a peek has got a reset or a timeout. The kernel reports that only once, so without this flag the reader
@@ -85,12 +85,27 @@ struct Shared {
     hung_up_at: OnceLock<Option<Instant>>,
 }
 
+#[derive(Debug)]
+struct Reader {
+    half: OwnedReadHalf,
+    ack: TimedAck,
+    /// Set by [`Socket::take_back_if_unused`], until the socket is written to, parked, or closed by the other side.
+    unused: Option<Box<Unused>>,
+}
+
 impl Drop for Shared {
     fn drop(&mut self) {
         let Some(writer) = self.writer.take() else { return };
         // A reset would discard the rest of a complete output, which a slow reader still needs.
         if *self.is_half_closed.get_mut() && !keepalive::is_acknowledged(writer.as_ref()) {
             set_socket_linger(writer.as_ref(), None).ok();
+        }
+        let unused = p2p_types::lock(&self.reader).unused.take();
+        if let Some(unused) = unused
+            && let Ok(descriptor) = writer.as_ref().as_fd().try_clone_to_owned()
+        {
+            set_socket_linger(&descriptor, None).ok();
+            unused.give_back(descriptor.into());
         }
         // Dropping the write half would send a FIN before the reset.
         writer.forget();
@@ -110,7 +125,7 @@ impl Socket {
         keepalive::enable(&stream).ok();
         let (reader, writer) = stream.into_split();
         Ok(Self(Arc::new(Shared {
-            reader: (reader, TimedAck::default()).into(),
+            reader: Reader { half: reader, ack: TimedAck::default(), unused: None }.into(),
             writer: Some(writer),
             was_reset: false.into(),
             is_half_closed: false.into(),
@@ -125,8 +140,16 @@ impl Socket {
         Ok(socket)
     }
 
+    /// If this socket is dropped before a byte was written to it, `take_back` gets the open connection, in non-blocking mode, and
+    /// the bytes that the other side has sent so far.
+    pub fn take_back_if_unused(&self, take_back: impl FnOnce(std::net::TcpStream, Vec<u8>) + Send + 'static) {
+        p2p_types::lock(&self.0.reader).unused = Some(Box::new(Unused::new(Box::new(take_back))));
+    }
+
     /// A descriptor that keeps the connection open after this is dropped.
     pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        // The client may still use the connection.
+        p2p_types::lock(&self.0.reader).unused = None;
         self.stream().as_fd().try_clone_to_owned()
     }
 
@@ -199,12 +222,25 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (stream, ack) = &mut *p2p_types::lock(&self.0.reader);
+        let Reader { half, ack, unused } = &mut *p2p_types::lock(&self.0.reader);
         let before = buffer.filled().len();
-        let read = Pin::new(stream).poll_read(context, buffer);
+        let read = Pin::new(half).poll_read(context, buffer);
         ack.after_read(self.stream(), read.is_pending(), context);
+        if read.is_pending()
+            && let Some(unused) = unused
+        {
+            if unused.is_finished() {
+                return Poll::Ready(Ok(()));
+            }
+            unused.wake_at_client_end(context.waker());
+        }
         let read = ready!(read);
         let is_empty = buffer.filled().len() == before;
+        if is_empty {
+            *unused = None;
+        } else if let Some(unused) = unused {
+            unused.record_read(&buffer.filled()[before..]);
+        }
         // Only the first read decides: the other side has hung up if it ended first, and without sending a byte.
         self.0.hung_up_at.get_or_init(|| {
             let has_hung_up = is_empty && !self.0.is_half_closed.load(Ordering::Relaxed);
@@ -223,7 +259,8 @@ impl AsyncWrite for Socket {
         loop {
             ready!(self.stream().poll_write_ready(context))?;
             // The reader's lock keeps any read from coming between a failed write and the setting of `was_reset`.
-            let (_, ack) = &mut *p2p_types::lock(&self.0.reader);
+            let Reader { ack, unused, .. } = &mut *p2p_types::lock(&self.0.reader);
+            *unused = None;
             match self.stream().try_write(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // A broken pipe follows a clean end of input, or an error that the reader has got.
@@ -244,8 +281,12 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Fails only if the other side has closed, which the reader learns.
-        shutdown(self.stream(), Shutdown::Write).ok();
+        if let Some(unused) = &mut p2p_types::lock(&self.0.reader).unused {
+            unused.record_client_end();
+        } else {
+            // Fails only if the other side has closed, which the reader learns.
+            shutdown(self.stream(), Shutdown::Write).ok();
+        }
         self.0.is_half_closed.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }

@@ -1,18 +1,11 @@
 //! The settings that `services register` drops from an earlier registration: the stop before that, and the notes after it.
 
 use crate::{command_line::CommandLine, consent::SideEffects, output::quoted};
-use p2p_client::CallError;
 use p2p_config::service::UpstreamTarget;
-use p2p_types::DROPPED_SETTINGS;
 use std::collections::BTreeMap;
 
 /// Settings by their keys, as in `RegisterServiceResponse.dropped_settings`.
 pub(super) type Settings = BTreeMap<String, String>;
-
-/// The settings that a registration would have dropped, if the node has refused it for that reason.
-pub(super) fn in_refusal(error: &CallError) -> Option<Settings> {
-    serde_json::from_str(&error.detail(DROPPED_SETTINGS)?).ok()
-}
 
 /// The loss of the `dropped` settings, and the command that keeps them. `typed` is the command that registers `upstream`.
 pub(super) fn side_effects(

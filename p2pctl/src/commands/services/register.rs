@@ -26,7 +26,9 @@ use p2p_proto::v1::{
     UpstreamInfo,
 };
 use p2p_schema::compile::compile;
-use p2p_types::{DROPPED_SETTINGS, Database, PASSWORDLESS, Protocol, ServiceName, namespace::Namespace, text};
+use p2p_types::{
+    DROPPED_SETTINGS, Database, PASSWORDLESS, Protocol, ServiceName, namespace::Namespace, text,
+};
 use std::{
     fs::File,
     io::Read as _,

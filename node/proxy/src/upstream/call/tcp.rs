@@ -64,6 +64,11 @@ impl Upstream {
             .await
             .map_err(|error| failed(error.as_str(), error.to_string()))?;
         let socket = Socket::new(stream).map_err(|error| failed("network", error.to_string()))?;
+        // Otherwise the port checks of one host would make the server block the address that all clients share.
+        if self.settings.checked_database() == Some(Database::MySql) {
+            let logins = self.channel.connector().mysql_logins.clone();
+            socket.take_back_if_unused(move |stream, received| logins.take_over(stream, received));
+        }
         if self.watched_database().is_some() {
             self.traffic.symptoms.client_connected();
         }

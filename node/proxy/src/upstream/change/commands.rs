@@ -253,7 +253,12 @@ impl AdminCommands {
 
     /// Checks that the registration of `candidate` does nothing that its `terms` rule out: it newly exposes no server that asks
     /// for no password, and drops no kept setting.
-    fn check_terms(&self, candidate: &Candidate, settings: &Settings, terms: &RegistrationTerms) -> Result<(), Fault> {
+    fn check_terms(
+        &self,
+        candidate: &Candidate,
+        settings: &Settings,
+        terms: &RegistrationTerms,
+    ) -> Result<(), Fault> {
         let mut dropped = BTreeMap::new();
         let mut is_exposed_already = false;
         if let Some(before) = self.hosting.services().get(&candidate.id) {
@@ -354,8 +359,11 @@ impl AdminCommands {
         }
         let learned =
             self.hosting.drop_oversized_schema(id, settings, learn(&id.name, settings, &channel).await?);
-        let health = health::check_new(&id.name, settings, &channel).await;
-        Ok(Candidate { id: id.clone(), channel, learned, health })
+        let (health, password_warning) = tokio::join!(
+            health::check_new(&id.name, settings, &channel),
+            passwordless::warning(id, settings, &channel)
+        );
+        Ok(Candidate { id: id.clone(), channel, learned, health, password_warning })
     }
 
     /// Counts a registration that `problem` has prevented, and returns its fault. `id` is `None` if no name is known yet.
@@ -658,7 +666,15 @@ pub(crate) mod tests {
             let definition =
                 Definition { name: "db".parse().ok(), instance: InstanceName::default(), settings };
             commands
-                .add(definition, RegistrationTerms { actor: "admin".to_owned(), lease, kept_settings, require_password: true })
+                .add(
+                    definition,
+                    RegistrationTerms {
+                        actor: "admin".to_owned(),
+                        lease,
+                        kept_settings,
+                        require_password: true,
+                    },
+                )
                 .await
         };
         let all = || KeptSettings::AllBut(keys(&[]));

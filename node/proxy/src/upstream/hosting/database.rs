@@ -5,7 +5,7 @@ use crate::{
     database,
     database::{CheckResult, CheckStep, RESPONSE_MAX, Routine},
     upstream::{
-        connection::{channel::Channel, dial::Dialler},
+        connection::{channel::Channel, dial::Dialler, mysql_login::MySqlLogins},
         problem::Problem,
     },
 };
@@ -74,8 +74,14 @@ async fn await_result(
     let PendingCheck(pending) = &connector.pending_check;
     // A response from before this check may be that of the previous process.
     let earlier = lock(pending).take().filter(|task| !task.is_finished());
-    let mut task = earlier
-        .unwrap_or_else(|| tokio::spawn(connect_and_check(database, routine, connector.dialler.clone())));
+    let mut task = earlier.unwrap_or_else(|| {
+        tokio::spawn(connect_and_check(
+            database,
+            routine,
+            connector.dialler.clone(),
+            connector.mysql_logins.clone(),
+        ))
+    });
     match timeout(check_timeout, &mut task).await {
         Ok(Ok(result)) => result,
         Ok(Err(_panicked)) => Err(NO_RESPONSE),
@@ -91,13 +97,14 @@ async fn connect_and_check(
     database: Database,
     routine: Routine,
     dialler: Arc<Dialler>,
+    mysql_logins: Arc<MySqlLogins>,
 ) -> Result<CheckResult, Problem> {
     let mut stream = dialler.dial_tcp().await.map_err(Arc::new)?;
     let verdict = async {
         if routine == Routine::EmptyConnection {
             return await_close(&mut stream).await;
         }
-        exchange_messages(database, &mut stream).await
+        exchange_messages(database, stream, &mysql_logins).await
     };
     match timeout(CONNECTION_TIMEOUT, verdict).await {
         Ok(Ok(verdict)) => Ok(verdict),
@@ -115,7 +122,11 @@ async fn await_close(stream: &mut TcpStream) -> io::Result<CheckResult> {
 }
 
 /// Exchanges the messages of a check. Failed writes are ignored: a server at its limit responds and closes without reading.
-async fn exchange_messages(database: Database, stream: &mut TcpStream) -> io::Result<CheckResult> {
+async fn exchange_messages(
+    database: Database,
+    mut stream: TcpStream,
+    mysql_logins: &MySqlLogins,
+) -> io::Result<CheckResult> {
     stream.write_all(&database::request(database)).await.ok();
     let mut response = Vec::with_capacity(RESPONSE_MAX);
     loop {
@@ -125,12 +136,10 @@ async fn exchange_messages(database: Database, stream: &mut TcpStream) -> io::Re
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
             }
-            CheckStep::Reply(reply) => {
-                stream.write_all(&reply).await.ok();
-                response.clear();
-            }
             CheckStep::End(verdict) => {
-                stream.write_all(&database::farewell(database)).await.ok();
+                if database == Database::MySql {
+                    drop(mysql_logins.start(stream, response));
+                }
                 return Ok(verdict);
             }
         }
