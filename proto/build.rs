@@ -157,6 +157,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.UpstreamInfo.may_stand_by", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.calls", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.missed_check", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.login_problem", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.awaits_response", "#[serde(skip)]")
         .field_attribute(
             "p2p.v1.UpstreamInfo.source_address",

@@ -45,7 +45,7 @@ impl Idempotency {
 }
 
 impl ServiceState {
-    /// `serving`, `draining`, `disabled` or `not_serving`.
+    /// `serving`, `draining`, `disabled`, `not_serving` or `excluded`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unspecified => "unknown",
@@ -53,6 +53,7 @@ impl ServiceState {
             Self::Draining => "draining",
             Self::Disabled => "disabled",
             Self::NotServing => "not_serving",
+            Self::Excluded => "excluded",
         }
     }
 }

@@ -202,6 +202,7 @@ fn cluster(parts: &Parts) -> Cluster {
         local: parts.local.clone(),
         auth: parts.auth.clone(),
         enrolment: parts.enrolment.clone(),
+        registry: parts.registry.clone(),
         shutdown: parts.shutdown.clone(),
     }
 }

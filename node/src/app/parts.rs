@@ -87,7 +87,11 @@ impl Parts {
             insight: self.insight.clone(),
             services: self.user_services(),
             listeners: self.local_listeners(),
-            instances: InstanceChecks { local: self.local.clone(), router: self.router.clone() },
+            instances: InstanceChecks {
+                local: self.local.clone(),
+                registry: self.registry.clone(),
+                router: self.router.clone(),
+            },
             report: self.own_report(),
         }
     }

@@ -13,7 +13,7 @@
 //! | `GET /prometheus/targets` | members | the members as Prometheus targets, which it can get from any node (`http_sd_config`) |
 //! | `POST /rpc` | members | JSON-RPC 2.0 |
 //! | `GET /openapi.json` | anybody | this table for programs: `openapi.json` beside this file |
-//! | `GET /ui` | anybody; its data: members | a web page that shows what the other endpoints return |
+//! | `GET /ui` | anybody; its data: members | a web page that shows what the other endpoints return; `/ui/`, and `/` in a browser, redirect to it |
 //!
 //! The `metrics_users` also get the metrics and the targets (`scrapers`).
 //!
@@ -157,7 +157,7 @@ impl Gateway {
             },
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.page(cluster::members(&self.local.gossip));
+                let list = query.page(cluster::members(&self.local.gossip, &self.generic.registry));
                 compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::ClusterEvents => {
@@ -181,7 +181,7 @@ impl Gateway {
             Endpoint::Rpc => {
                 jsonrpc::respond_to_request(&self.generic, self.max_message_bytes, caller, request).await
             }
-            Endpoint::Ui => Ok(ui::respond(request.headers())),
+            Endpoint::Ui => Ok(ui::respond(request)),
         }
     }
 

@@ -18,6 +18,7 @@ use p2p_proto::{
         WhyResponse, cluster_service_server::ClusterService,
     },
 };
+use p2p_proxy::registry::Registry;
 use p2p_transport::shutdown::ShutdownWatch;
 use p2p_types::{NodeId, Role, grant::Grant, unix::unix_now};
 use std::{collections::BTreeSet, sync::Arc};
@@ -28,6 +29,7 @@ pub(crate) struct Cluster {
     pub local: LocalNode,
     pub auth: Arc<Auth>,
     pub enrolment: Arc<Enrolment>,
+    pub registry: Arc<Registry>,
     pub shutdown: ShutdownWatch,
 }
 
@@ -38,7 +40,7 @@ impl ClusterService for Cluster {
         &self,
         _request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        Ok(Response::new(ListNodesResponse { nodes: members(&self.local.gossip) }))
+        Ok(Response::new(ListNodesResponse { nodes: members(&self.local.gossip, &self.registry) }))
     }
 
     async fn get_status(
@@ -81,8 +83,24 @@ pub(crate) fn nodes(view: &View) -> Vec<NodeInfo> {
 }
 
 /// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
-pub(crate) fn members(gossip: &Gossip) -> Vec<NodeInfo> {
-    gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| true))
+pub(crate) fn members(gossip: &Gossip, registry: &Registry) -> Vec<NodeInfo> {
+    let mut members =
+        gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| true));
+    for member in &mut members {
+        mark_excluded(member, registry);
+    }
+    members
+}
+
+/// Gives the state `excluded` to the services that `member` would serve if the policy let it.
+fn mark_excluded(member: &mut NodeInfo, registry: &Registry) {
+    let Ok(node) = member.node_id.parse::<NodeId>() else { return };
+    for service in &member.services {
+        if registry.is_excluded(&node, service) {
+            let excluded = ServiceState::Excluded.as_str().to_owned();
+            member.service_states.entry(service.clone()).or_insert(excluded);
+        }
+    }
 }
 
 /// The [`missing`] members, and the members of `view` for which `is_wanted` is true.

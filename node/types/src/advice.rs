@@ -1,5 +1,7 @@
 //! Parts of the messages that tell a user what to do.
 
+use p2p_proto::v1::UpstreamInfo;
+
 /// How many items of a list a message shows.
 const NAMED_MAX: usize = 5;
 
@@ -10,6 +12,15 @@ pub fn quoted(argument: &str) -> String {
         return argument.to_owned();
     }
     format!("'{}'", argument.replace('\'', r"'\''"))
+}
+
+/// The URL of `upstream` as its operator wrote it. Its `url` has `tcp://` in place of a database's scheme. A valid URL has
+/// neither a user nor a query, so it holds no secret.
+pub fn declared_url(upstream: &UpstreamInfo) -> String {
+    match upstream.url.strip_prefix("tcp://") {
+        Some(address) if !upstream.database.is_empty() => format!("{}://{address}", upstream.database),
+        Some(_) | None => upstream.url.clone(),
+    }
 }
 
 /// The first few of `items`, and the number of the others.

@@ -131,12 +131,17 @@ impl Collector for ServiceCollector {
             [("request", totals.request_bytes), ("response", totals.response_bytes)]
         })?;
 
-        let help = "Instances at this node that are healthy and not drained.";
+        let help = "Instances at this node that are healthy, and neither drained nor excluded.";
         let mut family =
             encoder.encode_descriptor("service_healthy_instances", help, None, MetricType::Gauge)?;
         let local = self.registry.local();
         for service in totals.0.keys().map(String::as_str).filter(|name| *name != OTHERS) {
-            let healthy = local.get(service).map_or(0, |hosted| hosted.healthy_instances());
+            let healthy = match local.get(service) {
+                Some(hosted) if !self.registry.is_excluded(self.registry.node(), service) => {
+                    hosted.healthy_instances()
+                }
+                Some(_) | None => 0,
+            };
             ConstGauge::new(healthy as u64).encode(family.encode_family(&[("service", service)])?)?;
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! the names on disk until the provider has withdrawn them. [`Registry::absent`] decides which of the two a call gets, and
 //! `Registry::await_provider` lets a call wait for a provider to return.
 
-use super::{Method, OverruleCause, Registry, precedence::packages, upkeep::Upkeep};
+use super::{Method, Registry, precedence::packages, upkeep::Upkeep};
 use p2p_gossip::engine::{MemberView, View};
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
 use p2p_proto::v1::{MemberState, ServiceRecord, ServiceState};
@@ -185,7 +185,7 @@ impl Registry {
         // 2. Retryable: the service is published, but the policy leaves it no provider. This includes a service that only a
         // pattern covers, for which `providers` is empty.
         let has_permitted_provider =
-            providers.iter().any(|provider| !self.is_ignored(provider.node, service));
+            providers.iter().any(|provider| !self.is_excluded(provider.node, service));
         if !has_permitted_provider && self.enforces_providers_of(service) && self.is_published(&view, service)
         {
             return Some(self.no_provider(&path));
@@ -297,7 +297,7 @@ impl Registry {
         if let Some(publishers) = self.most_specific_publishers(&view, service)
             && !publishers
                 .iter()
-                .any(|publisher| is_enabled(&publisher.record) && !self.is_ignored(publisher.node, service))
+                .any(|publisher| is_enabled(&publisher.record) && !self.is_excluded(publisher.node, service))
         {
             return false;
         }
@@ -323,7 +323,7 @@ impl Registry {
             |Publisher { node, member, record }| {
                 member.is_some_and(|member| !member.may_serve() && member.may_be_restarting(now))
                     && record.state() == ServiceState::Serving
-                    && !self.is_ignored(node, service)
+                    && !self.is_excluded(node, service)
             },
         )
     }
@@ -345,7 +345,7 @@ impl Registry {
     /// What keeps `publisher` from serving a method of `service`, for an error message.
     fn reason_not_serving(&self, publisher: &Publisher<'_>, service: &str) -> String {
         let node = publisher.node;
-        if self.is_ignored(node, service) {
+        if self.is_excluded(node, service) {
             return format!("the policy does not let {node} provide it");
         }
         if let Some(member) = publisher.member
@@ -360,18 +360,10 @@ impl Registry {
             ServiceState::Draining => format!("it is drained at {node}"),
             ServiceState::Disabled => format!("it is disabled at {node}"),
             ServiceState::Serving => format!("{node} does not serve this method yet"),
-            ServiceState::NotServing | ServiceState::Unspecified => {
+            ServiceState::NotServing | ServiceState::Excluded | ServiceState::Unspecified => {
                 format!("it is unhealthy at {node} or awaits its check there")
             }
         }
-    }
-
-    /// Whether an enforced policy forbids `node` to provide `service`.
-    fn is_ignored(&self, node: &NodeId, service: &str) -> bool {
-        matches!(
-            OverruleCause::in_policy(self.policy.load().as_deref(), node, service),
-            Some(OverruleCause::Ignored(_))
-        )
     }
 
     /// The publishers of `service`, or else of the narrowest pattern that covers it; `None` if there is no publisher.

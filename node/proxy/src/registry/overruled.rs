@@ -9,7 +9,7 @@ use super::{
 };
 use p2p_gossip::engine::View;
 use p2p_policy::Policy;
-use p2p_proto::v1::ServiceRecord;
+use p2p_proto::v1::{ServiceRecord, ServiceState};
 use p2p_types::NodeId;
 use std::{collections::BTreeSet, fmt};
 
@@ -122,6 +122,21 @@ impl Registry {
             }
         }
         overruled.into_iter().collect()
+    }
+
+    /// Whether an enforced policy forbids `node` to provide `service`.
+    pub fn is_excluded(&self, node: &NodeId, service: &str) -> bool {
+        let cause = OverruleCause::in_policy(self.policy.load().as_deref(), node, service);
+        matches!(cause, Some(OverruleCause::Ignored(_)))
+    }
+
+    /// The state that lists show for an instance of `service` at `node`. What a node has `published` says nothing of the
+    /// policy, which each entry node enforces by itself.
+    pub fn listed_state(&self, node: &NodeId, service: &str, published: ServiceState) -> ServiceState {
+        if published == ServiceState::Serving && self.is_excluded(node, service) {
+            return ServiceState::Excluded;
+        }
+        published
     }
 
     /// Whether the policy names the providers of `service`, and this node is among them.

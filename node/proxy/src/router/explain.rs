@@ -112,7 +112,7 @@ fn idle_reason(state: ServiceState) -> &'static str {
         ServiceState::Serving => "it does not provide this method",
         ServiceState::Draining => "it is draining",
         ServiceState::Disabled => "it is disabled",
-        ServiceState::NotServing | ServiceState::Unspecified => "it is not serving",
+        ServiceState::NotServing | ServiceState::Excluded | ServiceState::Unspecified => "it is not serving",
     }
 }
 

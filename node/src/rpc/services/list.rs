@@ -22,7 +22,8 @@ pub(super) fn list(registry: &Registry, gossip: &Gossip, upstreams: &Upstreams) 
         let service = describe(&mut services, &record);
         for instance in instances(&record).iter() {
             let endpoint = registry.instance(&record.name, &instance.name);
-            service.providers.push(provider(here, instance, endpoint.as_deref()));
+            let state = registry.listed_state(here, &record.name, instance.state());
+            service.providers.push(provider(here, instance, state, endpoint.as_deref()));
         }
     }
     let view = gossip.view();
@@ -36,11 +37,13 @@ pub(super) fn list(registry: &Registry, gossip: &Gossip, upstreams: &Upstreams) 
             for instance in instances(record).iter() {
                 // Another node is one endpoint, which stands for the instances that share the state of its record.
                 let endpoint = if instance.state == record.state { of_node.map(Arc::as_ref) } else { None };
-                service.providers.push(provider(node, instance, endpoint));
+                let state = registry.listed_state(node, &record.name, instance.state());
+                service.providers.push(provider(node, instance, state, endpoint));
             }
         }
     }
-    for (name, upstream) in upstreams.list() {
+    for (name, mut upstream) in upstreams.list() {
+        upstream.excluded = registry.is_excluded(here, name.as_str());
         entry(&mut services, name.as_str()).upstreams.push(upstream);
     }
     services.into_values().map(finish).collect()
@@ -83,31 +86,43 @@ fn instances(record: &ServiceRecord) -> Cow<'_, [ServiceInstance]> {
     Cow::Owned(vec![sole])
 }
 
-/// Sorts the lists of `service`, and sets its state: serving if any provider is, and else the state of the first provider.
+/// Sorts the lists of `service`, and sets its state.
 fn finish(mut service: ServiceInfo) -> ServiceInfo {
     service.methods.sort();
     service.providers.sort_by(|a, b| a.node_id.cmp(&b.node_id));
     service.upstream = service.upstreams.first().cloned();
-    let state = if service.providers.iter().any(|provider| provider.state() == ServiceState::Serving) {
-        ServiceState::Serving
-    } else {
-        service.providers.first().map_or(ServiceState::NotServing, ServiceProvider::state)
-    };
-    service.state = state.into();
+    service.state = state_of(&service.providers).into();
     service
 }
 
+/// A service is serving if any provider is. Otherwise it has the state of its first provider, and excluded providers come last.
+fn state_of(providers: &[ServiceProvider]) -> ServiceState {
+    if providers.iter().any(|provider| provider.state() == ServiceState::Serving) {
+        return ServiceState::Serving;
+    }
+    let permitted = providers.iter().find(|provider| provider.state() != ServiceState::Excluded);
+    permitted.or(providers.first()).map_or(ServiceState::NotServing, ServiceProvider::state)
+}
+
 /// A provider of a service, with the circuit of its `endpoint` as this node sees it.
-fn provider(node: &NodeId, instance: &ServiceInstance, endpoint: Option<&Endpoint>) -> ServiceProvider {
+fn provider(
+    node: &NodeId,
+    instance: &ServiceInstance,
+    state: ServiceState,
+    endpoint: Option<&Endpoint>,
+) -> ServiceProvider {
     let mut row = ServiceProvider {
         node_id: node.to_string(),
         instance: instance.name.clone(),
-        state: instance.state,
+        state: state.into(),
         labels: instance.labels.clone(),
         ejection: instance.ejection.clone(),
         ..ServiceProvider::default()
     };
     let Some(endpoint) = endpoint else { return row };
+    if state == ServiceState::Excluded {
+        return row;
+    }
     if let Some(reason) = endpoint.ejection() {
         row.ejection = reason.to_string();
     }

@@ -105,7 +105,7 @@ impl UserServices {
     ) -> Result<ServiceInfo, Fault> {
         match state {
             ServiceState::Serving | ServiceState::Draining | ServiceState::Disabled => {}
-            ServiceState::Unspecified | ServiceState::NotServing => {
+            ServiceState::Unspecified | ServiceState::NotServing | ServiceState::Excluded => {
                 return Err(invalid("a service can be set to SERVING, DRAINING or DISABLED"));
             }
         }

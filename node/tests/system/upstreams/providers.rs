@@ -9,9 +9,21 @@ use super::{
     schemas::named,
 };
 use crate::support::{Certificates, Client, eventually};
-use p2p_proto::v1::{ExamineRequest, system_service_client::SystemServiceClient};
+use p2p_proto::v1::{
+    ExamineRequest, ListServicesRequest, ServiceState, registry_service_client::RegistryServiceClient,
+    system_service_client::SystemServiceClient,
+};
 use tokio::sync::mpsc;
 use tonic::Code;
+
+/// The state in which `client`'s node lists the greeter of `node`.
+async fn listed_state(client: &Client, node: &str) -> ServiceState {
+    let listed =
+        RegistryServiceClient::new(client.channel.clone()).list_services(ListServicesRequest {}).await;
+    let services = listed.expect("a response").into_inner().services;
+    let greeter = services.iter().find(|service| service.name == GREETER).expect("the greeter");
+    greeter.providers.iter().find(|provider| provider.node_id == node).expect("a provider").state()
+}
 
 async fn findings(client: &Client) -> Vec<String> {
     let examined = SystemServiceClient::new(client.channel.clone()).examine(ExamineRequest {}).await;
@@ -58,6 +70,7 @@ async fn a_provider_that_the_policy_does_not_list_gets_no_calls_and_is_reported(
             .iter()
             .any(|finding| finding.starts_with("w1") && finding.contains("once that is enforced"))
     );
+    assert_eq!(listed_state(&admin, "w1").await, ServiceState::Serving, "an audit excludes nobody");
     assert!(register(&at_w1, named(GREETER, &thief)).await.is_ok());
 
     apply(&admin, providers).await;
@@ -67,6 +80,14 @@ async fn a_provider_that_the_policy_does_not_list_gets_no_calls_and_is_reported(
             hello(&client.channel, &[("p2p-target-node", "w1")]).await.unwrap_err().code(),
             Code::NotFound
         );
+        eventually("w1 to be listed as excluded", async || {
+            let state = listed_state(client, "w1").await;
+            if state == ServiceState::Excluded { Ok(()) } else { Err(format!("it is {state:?}")) }
+        })
+        .await;
+        let members = client.members().await.unwrap();
+        let w1 = members.iter().find(|member| member.node_id == "w1").unwrap();
+        assert_eq!(w1.service_states[GREETER], "excluded");
         let endpoints = explain(client, "").await.endpoints;
         let ignored = endpoints.iter().find(|endpoint| endpoint.node_id == "w1").unwrap();
         assert!(!ignored.chosen && ignored.reason.starts_with("ignored"), "{endpoints:?}");

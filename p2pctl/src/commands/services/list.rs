@@ -13,7 +13,7 @@ use crate::{
 use clap::Args;
 use p2p_client::{CallError, Connection};
 use p2p_proto::v1::{CircuitState, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
-use p2p_types::{Protocol, unix};
+use p2p_types::{Protocol, advice::declared_url, unix};
 
 /// The `kind` of the list in structured output.
 pub(super) const KIND: &str = "ServiceList";
@@ -34,6 +34,8 @@ const NAMED_METHODS_MAX: usize = 3;
 ///
 /// "unresponsive" means that the instance does not respond. "suspect" and "unreachable" refer to the
 /// instance's node. In these three states, an instance gets calls only if no healthy instance is available.
+///
+/// "excluded" means that `providers` in the policy does not list the node, so the instance gets no calls.
 ///
 /// The brackets after a provider show the number of calls in flight and the recent latency.
 ///
@@ -98,7 +100,7 @@ fn without_volatile(service: ServiceInfo) -> ServiceInfo {
 pub(crate) fn tone(state: ServiceState) -> Tone {
     match state {
         ServiceState::Serving => Tone::Good,
-        ServiceState::Draining | ServiceState::Unspecified => Tone::Warn,
+        ServiceState::Draining | ServiceState::Excluded | ServiceState::Unspecified => Tone::Warn,
         ServiceState::Disabled => Tone::Dim,
         ServiceState::NotServing => Tone::Bad,
     }
@@ -205,7 +207,7 @@ impl Row<'_> {
             }
             Column::State => Cell::new(self.state().as_str(), tone(self.state())),
             Column::Providers => self.service_cell(providers),
-            Column::Upstream => self.upstream_cell(|upstream| upstream.url.clone()),
+            Column::Upstream => self.upstream_cell(declared_url),
             Column::InFlight => self.upstream_cell(|upstream| upstream.in_flight.to_string()),
             Column::Limit => self.upstream_cell(limit),
             Column::Health => self.upstream_cell(health_check),
@@ -247,6 +249,7 @@ impl Row<'_> {
         }
         if self.is_first {
             problems.extend(ejections(self.service));
+            problems.extend(exclusions(self.service));
         }
         problems
     }
@@ -262,8 +265,13 @@ fn protocol(service: &ServiceInfo) -> String {
 
 /// The state of one upstream. An enabled but unhealthy upstream is displayed as not serving.
 fn state_of(upstream: &UpstreamInfo) -> ServiceState {
-    let failing = upstream.state() == ServiceState::Serving && !upstream.healthy;
-    if failing { ServiceState::NotServing } else { upstream.state() }
+    if upstream.state() != ServiceState::Serving {
+        return upstream.state();
+    }
+    if !upstream.healthy {
+        return ServiceState::NotServing;
+    }
+    if upstream.excluded { ServiceState::Excluded } else { ServiceState::Serving }
 }
 
 /// The first methods of `service`, since some services have a hundred. "and 1 more" would save nothing, so a single further
@@ -320,6 +328,12 @@ fn circuits(service: &ServiceInfo) -> String {
 fn ejections(service: &ServiceInfo) -> impl Iterator<Item = String> {
     let ejected = service.providers.iter().filter(|provider| !provider.ejection.is_empty());
     ejected.map(|provider| format!("{} is ejected: {}", provider_name(provider), provider.ejection))
+}
+
+/// A line for each provider that the policy excludes.
+fn exclusions(service: &ServiceInfo) -> impl Iterator<Item = String> {
+    let excluded = service.providers.iter().filter(|provider| provider.state() == ServiceState::Excluded);
+    excluded.map(|provider| format!("`providers` in the policy excludes {}", provider_name(provider)))
 }
 
 /// The labels of each provider that has labels.
@@ -453,6 +467,33 @@ shop.Stock   not_serving  -                      http://127.0.0.1:50052  0
             serde_json::json!({"node_id": "w3", "state": "serving", "circuit": "open",
                 "circuit_open_seconds": 12, "in_flight": 3, "latency_ms": 1.25, "labels": {}})
         );
+    }
+
+    #[test]
+    fn an_excluded_database_is_listed_with_its_scheme_and_the_reason() {
+        let instance = |name: &str| UpstreamInfo {
+            instance: name.into(),
+            url: "tcp://127.0.0.1:5432".into(),
+            database: "postgres".into(),
+            state: ServiceState::Serving.into(),
+            healthy: true,
+            excluded: true,
+            ..UpstreamInfo::default()
+        };
+        let provider = ServiceProvider {
+            node_id: "w1".into(),
+            state: ServiceState::Excluded.into(),
+            ..ServiceProvider::default()
+        };
+        let service = ServiceInfo {
+            name: "db".into(),
+            providers: vec![provider],
+            upstreams: vec![instance("a"), instance("b")],
+            ..ServiceInfo::default()
+        };
+        let text = table(&[service], Detail::Wide).render(false);
+        assert!(text.contains("excluded  w1(excluded)  postgres://127.0.0.1:5432"), "{text}");
+        assert!(text.contains("`providers` in the policy excludes w1"), "{text}");
     }
 
     #[test]

@@ -511,12 +511,14 @@ impl DeployStep {
         }
     }
 
-    /// Whether `services` list all of the step's instances as serving. Instances that may be standbys are exempt, so this is true
-    /// for a step that has no others.
+    /// Whether `services` list all of the step's instances as serving, or as merely excluded. Instances that may be standbys are
+    /// exempt, so this is true for a step that has no others.
     pub(super) fn serves_in(&self, services: &[ServiceInfo]) -> bool {
         self.instances.iter().filter(|instance| !instance.info.may_stand_by).all(|instance| {
             let provider = instance.provider_in(services, self.node());
-            provider.is_some_and(|provider| provider.state() == ServiceState::Serving)
+            provider.is_some_and(|provider| {
+                matches!(provider.state(), ServiceState::Serving | ServiceState::Excluded)
+            })
         })
     }
 

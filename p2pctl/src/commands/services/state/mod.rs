@@ -252,6 +252,10 @@ fn state_line(name: &str, upstream: &UpstreamInfo, node: &str) -> String {
         (ServiceState::Serving, problem) if !problem.is_empty() => {
             ("not serving yet", format!("; the process is not ready: {problem}"))
         }
+        (ServiceState::Serving, _) if upstream.excluded => (
+            ServiceState::Excluded.as_str(),
+            "; `providers` in the policy does not list that node".to_owned(),
+        ),
         (state, _) => (state.as_str(), String::new()),
     };
     let name = with_instance(name, &upstream.instance);

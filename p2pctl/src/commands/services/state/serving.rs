@@ -177,7 +177,9 @@ impl ReadinessWait<'_, '_> {
         let mut serving = Vec::new();
         for service in &services {
             for known in &service.providers {
-                if known.node_id == provider && known.state() == ServiceState::Serving {
+                // An excluded instance never gets calls, so there is nothing more to wait for.
+                let is_enabled = matches!(known.state(), ServiceState::Serving | ServiceState::Excluded);
+                if known.node_id == provider && is_enabled {
                     serving.push((&service.name, &known.instance));
                 }
             }

@@ -15,7 +15,7 @@ use crate::{
     output::NOTHING,
 };
 use p2p_proto::v1::{GetMetricsResponse, NodeInfo, ServiceInfo, StatsRow};
-use p2p_types::unix;
+use p2p_types::{advice::declared_url, unix};
 use ratatui::{
     buffer::Buffer,
     layout::Rect,
@@ -139,7 +139,8 @@ impl Page<'_> {
         self.field("methods", &service.methods.join(", "), Tone::Plain);
         if let Some(upstream) = &service.upstream {
             let in_flight = upstream.in_flight;
-            let here = format!("{}, {in_flight} calls in flight on the answering node", upstream.url);
+            let url = declared_url(upstream);
+            let here = format!("{url}, {in_flight} calls in flight on the answering node");
             self.field("upstream", &here, Tone::Plain);
             if !upstream.problem.is_empty() {
                 self.field("problem", &upstream.problem, Tone::Bad);

@@ -126,7 +126,7 @@ pub(super) fn services<'a>(model: &'a Model, filter: &str) -> Vec<&'a ServiceInf
     };
     let mut services: Vec<&ServiceInfo> = model.services.iter().filter(is_match).collect();
     let urgency = |service: &&ServiceInfo| match service.state() {
-        ServiceState::NotServing => 0,
+        ServiceState::NotServing | ServiceState::Excluded => 0,
         ServiceState::Unspecified | ServiceState::Draining | ServiceState::Serving => 1,
         ServiceState::Disabled => 2,
     };
