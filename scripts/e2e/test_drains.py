@@ -16,7 +16,7 @@ from .support.shop import TIMEOUT, Shop, post, post_once
 def test_doctor_advises_to_enable_a_drained_server_that_is_down(pair):
     pair.services("register", "cache", f"--upstream=tcp://127.0.0.1:{free_ports(1)[0]}", "--lease=1d")
     pair.services("drain", "cache", "--wait=0")
-    advice = "`p2pctl services enable cache --instance default` at provider"
+    advice = "`p2pctl services enable cache --instance default` as root on provider"
     wait_for(lambda: advice in pair.cluster.attempt("doctor", "-ojson").stdout, "the advice", interval=0.5)
 
 

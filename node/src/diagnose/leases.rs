@@ -38,7 +38,7 @@ pub fn expiring(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding
     let instance = if instance.is_empty() { "default" } else { instance };
     let target = format!("{} --instance {}", quoted(name), quoted(instance));
     let enable = if matches!(upstream.state(), ServiceState::Draining | ServiceState::Disabled) {
-        format!(", and then run `p2pctl services enable {target}` at {node}")
+        format!(", and then run `p2pctl services enable {target}` as root on {node}")
     } else {
         String::new()
     };
@@ -48,7 +48,7 @@ pub fn expiring(node: &str, upstream: &UpstreamInfo, now: i64) -> Option<Finding
         what: format!("the lease of {url} at {node} ends {}: {problem}", relative(Some(&end), now)),
         why: "its registration is then removed, and the process gets no calls when it comes back".into(),
         fix: format!(
-            "start the process, or find out why it does not respond{enable}; if it is gone for good, run `p2pctl services deregister {target}` at {node}"
+            "start the process, or find out why it does not respond{enable}; if it is gone for good, run `p2pctl services deregister {target}` as root on {node}"
         ),
         ..Finding::default()
     })

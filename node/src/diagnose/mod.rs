@@ -7,8 +7,11 @@
 //! | [`node`] | one node and its host | that node |
 //! | [`expiry`] [`access_tokens`] [`join_tokens`] [`leases`] | certificates, tokens and leases that expire soon | `p2pctl doctor` |
 //! | [`open_policy`] [`versions`] | what the policy leaves open; mixed releases | `p2pctl doctor` |
+//!
+//! `advice` has the fixes that several of them share.
 
 pub mod access_tokens;
+mod advice;
 pub mod cluster;
 pub mod expiry;
 pub mod join_tokens;

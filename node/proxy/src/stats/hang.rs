@@ -15,19 +15,28 @@ const VERDICT_LASTS: Duration = Duration::from_secs(60);
 pub struct HangState {
     since: MonotonicTime,
     abandoned: u32,
+    first_abandoned: MonotonicTime,
     last_abandoned: MonotonicTime,
 }
 
 impl HangState {
     /// The record of an instance that is new, or has begun a response, `now`.
     pub fn since(now: MonotonicTime) -> Self {
-        Self { since: now, abandoned: 0, last_abandoned: now }
+        Self { since: now, abandoned: 0, first_abandoned: now, last_abandoned: now }
     }
 
     /// Counts a request whose caller has stopped waiting.
     pub fn abandon(&mut self, now: MonotonicTime) {
+        if self.abandoned == 0 {
+            self.first_abandoned = now;
+        }
         self.abandoned = self.abandoned.saturating_add(1);
         self.last_abandoned = now;
+    }
+
+    /// If the instance hangs, how long ago the first caller gave up.
+    pub fn hangs_for(&self, now: MonotonicTime) -> Option<Duration> {
+        if self.hangs(now) { Some(now.since(self.first_abandoned)) } else { None }
     }
 
     /// Whether the instance hangs.
@@ -50,5 +59,6 @@ mod tests {
         assert!(!record.hangs(at(120)));
         record.abandon(at(102));
         assert_eq!([114, 115, 161, 162].map(|now| record.hangs(at(now))), [false, true, true, false]);
+        assert_eq!([114, 120].map(|now| record.hangs_for(at(now))), [None, Some(Duration::from_secs(19))]);
     }
 }

@@ -32,6 +32,8 @@ pub const NOWHERE: &str = "(none)";
 
 /// The maximum length of a text in a row, in bytes.
 const TEXT_MAX: usize = 300;
+/// The maximum length of the evidence for a problem, which may have an address, advice and a time.
+const WHY_MAX: usize = 480;
 /// The maximum number of error names in a row, which is enough for all errors of gRPC and HTTP.
 const ERRORS_MAX: usize = 32;
 /// The time that a [`Window`] covers.
@@ -208,9 +210,14 @@ fn add_row(to: &mut StatsRow, from: &StatsRow) {
     for (bucket, count) in from.durations.range(..durations::BUCKETS as u32) {
         add(to.durations.entry(*bucket).or_default(), *count);
     }
-    fill_if_empty(&mut to.state, &from.state);
-    fill_if_empty(&mut to.problem, &from.problem);
-    fill_if_empty(&mut to.why, &from.why);
+    // What an instance's own node has seen says more than another node's ejection, whichever is added first.
+    if from.problem == FAILING && to.problem != FAILING {
+        to.problem.clear();
+        to.why.clear();
+    }
+    fill_if_empty(&mut to.state, &from.state, TEXT_MAX);
+    fill_if_empty(&mut to.problem, &from.problem, TEXT_MAX);
+    fill_if_empty(&mut to.why, &from.why, WHY_MAX);
     denials::add(to, from);
 }
 
@@ -224,9 +231,9 @@ fn add_errors(to: &mut BTreeMap<String, u64>, from: &BTreeMap<String, u64>) {
     }
 }
 
-fn fill_if_empty(to: &mut String, from: &str) {
+fn fill_if_empty(to: &mut String, from: &str, max: usize) {
     if to.is_empty() {
-        *to = from[..from.floor_char_boundary(TEXT_MAX)].to_owned();
+        *to = from[..from.floor_char_boundary(max)].to_owned();
     }
 }
 

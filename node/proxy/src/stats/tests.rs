@@ -121,7 +121,7 @@ fn nonsense_of_another_node_stays_bounded() {
     (0..2).for_each(|_| table.add(&nonsense));
     let row = &table.into_report()[0];
     assert_eq!((&*row.name, row.calls_per_second, row.errors.len()), (OTHERS, 0.0, ERRORS_MAX));
-    assert!(row.why.len() <= TEXT_MAX);
+    assert!(row.why.len() <= WHY_MAX);
 }
 
 /// The names of the rows with a problem, after 100 quick requests of an HTTP service and the `slow` ones.

@@ -1,6 +1,7 @@
 //! Instances that somebody has forgotten to enable.
 
-use super::{FindingKind, quoted};
+use super::FindingKind;
+use crate::diagnose::advice;
 use p2p_proto::v1::{Finding, ServiceState, StatsRow};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,15 +27,14 @@ pub(super) fn of_forgotten_drains(rows: &[StatsRow]) -> Vec<Finding> {
 }
 
 fn finding(row: &StatsRow, seconds: u64) -> Finding {
-    let (node, instance) = row.name.split_once('/').unwrap_or((&row.name, "default"));
-    let selector =
-        format!("{} --node {} --instance {}", quoted(&row.service), quoted(node), quoted(instance));
+    let show = advice::show_instances(&row.service);
+    let enable = advice::enable_instance(&row.service, &row.name);
     FindingKind::InstanceDrained.of_service(
         &row.service,
         format!("the instance {} has been drained for {}", row.name, rough_duration(seconds)),
         "the other instances take all calls, and it would not stand in for them",
         format!(
-            "`p2pctl services enable {selector}`; for maintenance, an admin can `disable` it instead; to park a release, \
+            "{show}; {enable}; for maintenance, `disable` it there instead; to park a release, \
              give it no weight in a route's `split`, and enable it"
         ),
     )
@@ -92,7 +92,7 @@ mod tests {
         ];
         let [finding] = &of_forgotten_drains(&rows)[..] else { panic!("one finding") };
         assert_eq!(finding.what, "the instance a/blue has been drained for 3 hours");
-        assert!(finding.fix.starts_with("`p2pctl services enable shop-api --node a --instance blue`"));
+        assert!(finding.fix.contains("as root on a, run `p2pctl services enable shop-api --instance blue`"));
         assert_eq!(finding.severity, "warning");
     }
 }

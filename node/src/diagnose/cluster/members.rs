@@ -1,14 +1,13 @@
 //! Members that are down or absent, and services and listeners without a provider.
 
 use super::{FindingKind, first_few, quoted};
+use crate::diagnose::advice;
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, ServiceState};
 use p2p_types::{ServiceName, suggest::nearest};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a host that has left is taken to be restarting. By default, it exits within 17 s.
 const RESTART_SECONDS: i64 = 20;
-/// The fix of an instance that fails its health check.
-pub(super) const START_SERVER: &str = "start its server, or repair what fails its check";
 
 pub(super) fn is_running(member: &NodeInfo) -> bool {
     !member.evicted && matches!(member.state(), MemberState::Alive | MemberState::Suspect)
@@ -33,7 +32,7 @@ pub(crate) fn of_member(node: &str, state: MemberState) -> Option<Finding> {
         MemberState::Alive | MemberState::Left | MemberState::Unspecified => return None,
     };
     let fix = format!(
-        "{remedy}; `p2pctl cluster why {node}` has the evidence; if it is gone for good, `p2pctl cluster forget {node}`"
+        "{remedy}; `p2pctl cluster why {node}` has the evidence; if it is gone for good, an admin runs `p2pctl cluster forget {node}`"
     );
     Some(kind.finding(
         node,
@@ -84,7 +83,7 @@ fn of_absent_member(NodeInfo { node_id, .. }: &NodeInfo) -> Finding {
         "it has stopped, and has not returned".to_owned(),
         "its services get no calls, and a rotation of the CA waits for it",
         format!(
-            "start its node; if it is gone for good, `p2pctl cluster forget {node_id}`; workers that come and go need \
+            "start its node; if it is gone for good, an admin runs `p2pctl cluster forget {node_id}`; workers that come and go need \
              `ephemeral: true` in their configuration"
         ),
     )
@@ -228,15 +227,22 @@ fn unplanned_reasons(hosts: &[Host<'_>]) -> Vec<String> {
 }
 
 fn fix_for_no_provider(service: &str, hosts: &[Host<'_>]) -> String {
-    if any_host_is(hosts, Provision::Unhealthy) {
+    let unhealthy: Vec<_> = hosts.iter().filter(|host| host.provision == Provision::Unhealthy).collect();
+    if !unhealthy.is_empty() {
+        let node = if let [only] = &unhealthy[..] { only.node } else { "each of its hosts" };
         return format!(
-            "{START_SERVER}; if it is off on purpose, `p2pctl services drain {0}` on its host; if it is retired, \
-             `p2pctl services deregister {0}` there",
-            quoted(service)
+            "start its server, or repair what fails its check; {}; if it is off on purpose, run `p2pctl services drain {}` \
+             as root on {node}; if it is retired, {}",
+            advice::show_instances(service),
+            quoted(service),
+            advice::remove_service(service, node)
         );
     }
     let node = if let [only] = hosts { only.node } else { "NODE" };
-    format!("start its host and the node there; if a host is gone for good, `p2pctl cluster forget {node}`")
+    format!(
+        "start its host and the node there; `p2pctl cluster why {node}` has the evidence; if a host is gone for good, an admin \
+         runs `p2pctl cluster forget {node}`"
+    )
 }
 
 /// The finding about a listener of `node`, unless its `service` is among the `known`.

@@ -82,6 +82,10 @@ impl InstanceChecks {
         if upstream.name != service.name {
             return None;
         }
+        // The time of an instance that hangs is not that of its state, which is still serving.
+        if upstream.healthy && upstream.state() == ServiceState::Serving {
+            return None;
+        }
         let seconds = unix_now().saturating_sub(upstream.since?.seconds);
         Some(u64::try_from(seconds).unwrap_or_default())
     }
@@ -98,7 +102,10 @@ impl InstanceChecks {
                 return None;
             }
             if let Some(reason) = failure_reason(upstream) {
-                return Some(InstanceProblem { kind: FAILING, reason: with_address_and_time(&reason, upstream) });
+                return Some(InstanceProblem {
+                    kind: FAILING,
+                    reason: with_address_and_time(&reason, upstream),
+                });
             }
         }
         // This node ejects another node as a whole, which proves nothing against any single instance there.
@@ -177,15 +184,18 @@ fn may_be_loading(upstream: &UpstreamInfo) -> bool {
 /// the same while the problem lasts. Whoever may read findings may also list the upstreams.
 fn with_address_and_time(seen: &str, upstream: &UpstreamInfo) -> String {
     let url = declared_url(upstream);
-    let located =
-        if seen.contains(&upstream.url) { seen.replace(&upstream.url, &url) } else { format!("{url}: {seen}") };
+    let located = if seen.contains(&upstream.url) {
+        seen.replace(&upstream.url, &url)
+    } else {
+        format!("{url}: {seen}")
+    };
     match upstream.since {
         Some(since) => format!("{located}; this began at {since}"),
         None => located,
     }
 }
 
-/// An upstream is failing if it is unhealthy or hangs.
+/// An upstream is failing if it is unhealthy, hangs, or denies all logins.
 fn failure_reason(upstream: &UpstreamInfo) -> Option<String> {
     if !upstream.healthy {
         if upstream.advice.is_empty() {
@@ -195,6 +205,9 @@ fn failure_reason(upstream: &UpstreamInfo) -> Option<String> {
     }
     if upstream.hangs {
         return Some("it responds to no request, and its callers give up".to_owned());
+    }
+    if !upstream.login_problem.is_empty() {
+        return Some(upstream.login_problem.clone());
     }
     None
 }

@@ -1,7 +1,7 @@
 //! Findings about the cluster's policy, and about providers that get no calls.
 
 use super::finding;
-use crate::local_node::LocalNode;
+use crate::{diagnose::advice, local_node::LocalNode};
 use p2p_auth::Auth;
 use p2p_config::RunningConfig;
 use p2p_proto::v1::Finding;
@@ -41,7 +41,8 @@ impl PolicyChecks {
                 OverruleCause::Ignored(_) | OverruleCause::Audited(_) => (
                     "either the policy is out of date, or this node claims a service of others",
                     format!(
-                        "list {node} there, or remove the service at {node} (`p2pctl services deregister`)"
+                        "`p2pctl policy get` shows that line; let an admin list {node} there; or, {}",
+                        advice::remove_service(&service, node.as_str())
                     ),
                 ),
             };

@@ -5,7 +5,12 @@
 //! still await a response. A *fence*, which a failed health check raises, ends only streams.
 
 use super::{counts::CallCounter, slots::TicketQueue};
-use crate::{database::Symptoms, endpoint::monotonic_time, stats::hang::HangState, upstream::UpstreamId};
+use crate::{
+    database::{Logins, Symptoms},
+    endpoint::monotonic_time,
+    stats::hang::HangState,
+    upstream::UpstreamId,
+};
 use p2p_transport::count::GuardCount;
 use p2p_types::{MonotonicTime, lock, outcome::MIN_TIMEOUT};
 use std::{
@@ -32,7 +37,9 @@ pub(crate) struct Traffic {
     pub(crate) responding: GuardCount,
     pub(crate) hang_detector: HangDetector,
     /// Recorded only for a database whose routine check tests just its port.
-    pub(crate) symptoms: Symptoms,
+    pub(super) symptoms: Symptoms,
+    /// Recorded like `symptoms`.
+    pub(super) logins: Mutex<Logins>,
     pub(crate) calls: CallCounter,
     /// Whether the health check has fenced the instance off, so that no stream may stay open.
     fenced: AtomicBool,
@@ -45,6 +52,16 @@ impl Traffic {
     pub(crate) fn expect_new_process(&self) {
         self.hang_detector.reset();
         self.calls.reset(now());
+    }
+
+    /// Call this once per health check. Returns whether a database's symptoms ask for a check in its protocol.
+    pub(crate) fn take_symptoms(&self) -> bool {
+        self.symptoms.take(now())
+    }
+
+    /// Whether clients have recently tried to log in to a database, and none seems to have got in.
+    pub(crate) fn logins_seem_denied(&self) -> bool {
+        lock(&self.logins).seem_denied(now())
     }
 
     /// Ends the open streams, and returns how many there are.
@@ -90,7 +107,7 @@ pub(crate) enum StreamEndCause {
     Fenced,
 }
 
-fn now() -> MonotonicTime {
+pub(super) fn now() -> MonotonicTime {
     monotonic_time(std::time::Instant::now())
 }
 
@@ -119,6 +136,12 @@ impl HangDetector {
     /// Whether the instance hangs: callers keep giving up, and it has not responded for a while.
     pub(crate) fn is_hanging(&self) -> bool {
         lock(&self.0).hangs(now())
+    }
+
+    /// If the instance hangs, when the first caller gave up.
+    pub(crate) fn hanging_since(&self) -> Option<std::time::SystemTime> {
+        let duration = lock(&self.0).hangs_for(now())?;
+        std::time::SystemTime::now().checked_sub(duration)
     }
 }
 

@@ -376,7 +376,9 @@ impl Hosted {
         let is_in_doubt = match self.health.state() {
             // The checks pass, but a connection has fallen silent, and no new connection responds.
             HealthState::Up => *self.upstream.channel.connector().silence().borrow() > 0,
-            HealthState::Silent if matches!(self.problem, Some(Problem::Timeout(_))) => true,
+            HealthState::Silent if matches!(self.problem, Some(Problem::Timeout(_) | Problem::Busy(_))) => {
+                true
+            }
             HealthState::Down if self.awaits_response() => true,
             HealthState::Silent | HealthState::Down => self.may_fail_by_chance(),
             HealthState::Unchecked | HealthState::Fenced => false,
@@ -531,6 +533,20 @@ impl Hosted {
             .to_owned()
     }
 
+    /// Says so if PostgreSQL denies the check, and no client seems to get in either; otherwise empty.
+    fn login_problem(&self) -> String {
+        let connector = self.upstream.channel.connector();
+        if !connector.is_check_denied.load(Ordering::Relaxed) || !self.upstream.traffic.logins_seem_denied() {
+            return String::new();
+        }
+        // Only a server on this host has a source address.
+        let address = if connector.dialler.source().is_some() { "samehost" } else { "NODE_ADDRESS/32" };
+        format!(
+            "its pg_hba.conf denies the health check, and no client has stayed connected lately (add the line `host all all \
+             {address} scram-sha-256`, and reload PostgreSQL)"
+        )
+    }
+
     /// [`Self::info`] for one of the services that it provides.
     pub(crate) fn info_of(&self, service: &ServiceName) -> UpstreamInfo {
         let info = self.info();
@@ -557,6 +573,7 @@ impl Hosted {
             None => settings.health.as_str().to_owned(),
         };
         let source = self.upstream.channel.connector().dialler.source();
+        let hanging_since = self.upstream.traffic.hang_detector.hanging_since();
         UpstreamInfo {
             source_address: source.map(|ip| ip.to_string()).unwrap_or_default(),
             name: id.name.to_string(),
@@ -584,8 +601,9 @@ impl Hosted {
             declines: self.has_declined,
             hangs: !self.is_refusing() && self.upstream.traffic.hang_detector.is_hanging(),
             starting: self.starting_since.is_some_and(|since| since.elapsed() < START_GRACE),
-            since: self.withdrawn_at.or(self.failing_since).map(timestamp),
+            since: self.withdrawn_at.or(self.failing_since).or(hanging_since).map(timestamp),
             advice: self.advice(),
+            login_problem: self.login_problem(),
             health_timeout_ms: u64::try_from(settings.health_timeout.as_millis()).unwrap_or(u64::MAX),
             calls: Some(self.upstream.traffic.calls.counts()),
             awaits_response: self.awaits_response(),
