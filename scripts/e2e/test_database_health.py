@@ -17,10 +17,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from harness import servers
-from harness.process import TIMEOUT, free_ports, wait_for
+from harness.process import TIMEOUT, free_ports, run, wait_for
 
-from .support.findings import findings
-from .support.server import serve_http
+from .support.findings import findings, fix_of
+from .support.server import hang_up, serve_http, serve_tcp
 
 OFTEN = "--health-interval=200ms"
 
@@ -196,6 +196,112 @@ def test_a_working_pool_hides_neither_a_hung_postmaster_nor_a_smart_shutdown(pai
     with pytest.raises(psycopg.OperationalError):
         psycopg.connect(**login)
     wait_for(lambda: has_problem("shutting down"), "the shutdown is noticed", interval=0.1)
+
+
+def set_hba(cluster, server, line):
+    Path(cluster.directory, "postgresql", "pg_hba.conf").write_text(line + "\n")
+    os.kill(server.pid, signal.SIGHUP)
+
+
+def refusal(port, user="shop", **options):
+    """The error of a login, or an empty text."""
+    try:
+        psycopg.connect(host="127.0.0.1", port=port, user=user, dbname="postgres", **options).close()
+    except psycopg.OperationalError as error:
+        return str(error)
+    return ""
+
+
+def postgres_with_tls(pair, stack):
+    """Returns the server, its port, and the port of its listener."""
+    (port,) = free_ports(1)
+    server = pair.cluster.run("postgres", servers.create_postgresql(pair.cluster, str(port), tls=True))
+    stack.callback(server.stop, signal.SIGINT)
+    server.await_output("ready to accept connections")
+    register(pair, "postgres", port, OFTEN)
+    return server, port, open_to_clients(pair)
+
+
+def test_tls_hides_no_shutdown(pair, stack):
+    server, _, listener = postgres_with_tls(pair, stack)
+    stack.enter_context(psycopg.connect(host="127.0.0.1", port=listener, user="shop", dbname="postgres"))
+    os.kill(server.pid, signal.SIGTERM)
+    server.await_output("smart shutdown")
+    assert refusal(listener, sslmode="require")
+    wait_for(lambda: "shutting down" in upstream(pair)["problem"], "the shutdown is noticed", interval=0.2)
+
+
+def test_a_pg_hba_conf_that_denies_everybody_is_a_warning_and_a_narrow_one_is_none(pair, stack):
+    server, port, listener = postgres_with_tls(pair, stack)
+    set_hba(pair.cluster, server, "local all all trust")
+    wait_for(lambda: refusal(port), "the reload")
+
+    def is_reported():
+        assert refusal(listener, "stranger", sslmode="require")
+        return ("instance_failing", "db") in findings(pair.provider)
+
+    wait_for(is_reported, "the finding", interval=0.5)
+    assert "host all all samehost scram-sha-256" in fix_of(pair.cluster, "instance_failing")[0]
+    assert upstream(pair)["healthy"]
+
+    set_hba(pair.cluster, server, "host all shop all trust")
+    wait_for(lambda: not refusal(port), "the reload")
+    stack.enter_context(psycopg.connect(host="127.0.0.1", port=listener, user="shop", dbname="postgres"))
+    wait_for(lambda: not is_reported(), "an idle session ends the finding", interval=0.5)
+    assert not findings(pair.provider)
+
+
+def test_denied_logins_eject_an_instance_only_while_they_succeed_elsewhere(pair, stack):
+    (port,) = free_ports(1)
+    server = postgres(pair.cluster, stack, port)
+    set_hba(pair.cluster, server, "host all shop all trust")
+    wait_for(lambda: "pg_hba.conf" in refusal(port, "stranger"), "the reload")
+
+    def deny(connection):
+        # The requests for encryption have 8 bytes.
+        while len(connection.recv(1000)) == 8:
+            connection.sendall(b"N")
+        fields = b"SFATAL\0C28000\0Mno pg_hba.conf entry\0\0"
+        connection.sendall(b"E" + (len(fields) + 4).to_bytes(4, "big") + fields)
+
+    register(pair, "postgres", port, "--instance=a")
+    register(pair, "postgres", serve_tcp(stack, deny), "--instance=b")
+    listener = open_to_clients(pair)
+    for _ in range(40):
+        assert "pg_hba.conf" in refusal(listener, "stranger")
+    assert not {check for check, _ in findings(pair.provider)} & {"instance_ejected", "service_failing"}
+    wait_for(lambda: not any(refusal(listener) for _ in range(20)), "logins avoid b")
+
+
+@pytest.mark.parametrize(("scheme", "response"), [("postgres", b"R\0\0\0\x08\0\0\0\x03"), ("amqp", b"AMQP")])
+def test_a_forwarder_without_a_server_fails_the_check(pair, stack, scheme, response):
+    is_down = threading.Event()
+
+    def forward(connection):
+        if is_down.is_set():
+            hang_up(connection)
+        elif connection.recv(1000):
+            connection.sendall(response)
+
+    register(pair, scheme, serve_tcp(stack, forward), OFTEN)
+    listener = open_to_clients(pair)
+    is_down.set()
+    with suppress(OSError), socket.create_connection(("127.0.0.1", listener), TIMEOUT) as client:
+        client.recv(1)
+    wait_for(lambda: "drops the connection" in upstream(pair)["problem"], "the problem", interval=0.2)
+
+
+def test_a_replica_without_its_primary_is_a_last_resort(pair, stack):
+    port, nobody = free_ports(2)
+    redis_server(pair.cluster, stack, port, "--replica-serve-stale-data", "no")
+    register(pair, "redis", port, OFTEN)
+    listener = open_to_clients(pair)
+    assert run("redis-cli", "-p", str(port), "replicaof", "127.0.0.1", str(nobody)) == "OK"
+    failed = 'p2p_upstream_check_failures_total{service="db",reason="unhealthy"}'
+    wait_for(lambda: pair.provider.metric(failed) >= 5, "five checks fail", interval=0.2)
+    assert "MASTERDOWN" in upstream(pair)["problem"]
+    assert run("redis-cli", "-p", str(listener), "replicaof", "no", "one") == "OK"
+    wait_for(lambda: upstream(pair)["healthy"], "it is healthy again", interval=0.2)
 
 
 @pytest.mark.heavy

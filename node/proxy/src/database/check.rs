@@ -1,7 +1,7 @@
 //! What a health check sends to each kind of server, and what the response means. No check has credentials, so an error passes
 //! unless it means that the server accepts no clients from this node.
 
-use super::{Database, mysql};
+use super::{Database, LoginResponse, mysql};
 
 /// The most bytes that are read for one response.
 pub const RESPONSE_MAX: usize = 4096;
@@ -13,6 +13,10 @@ pub(super) const USER: &[u8] = b"p2p_check\0";
 pub enum CheckResult {
     /// The server responds to clients.
     Ready,
+    /// PostgreSQL responds, but its `pg_hba.conf` denies the check. It may admit other users.
+    DeniesCheck,
+    /// The server refuses most commands for now, with this message.
+    Busy(String),
     /// The server is starting or stopping, and has sent this message.
     NotReady(String),
     /// The server refuses every client from the node's address, with this message.
@@ -96,6 +100,9 @@ fn postgres(response: &[u8]) -> Option<CheckStep> {
     if kind == b'E' && field(b"C57P0").is_some() {
         return Some(CheckStep::End(CheckResult::NotReady(text(field(b"M").unwrap_or_default()))));
     }
+    if LoginResponse::of(response) == LoginResponse::Denied {
+        return Some(CheckStep::End(CheckResult::DeniesCheck));
+    }
     Some(READY)
 }
 
@@ -108,6 +115,10 @@ fn line(response: &[u8]) -> Option<&[u8]> {
 fn redis(line: &[u8]) -> CheckStep {
     match line.strip_prefix(b"-") {
         Some(error) if error.starts_with(b"LOADING") => CheckStep::End(CheckResult::NotReady(text(error))),
+        // A script runs too long, or a replica has lost its primary.
+        Some(error) if error.starts_with(b"BUSY ") || error.starts_with(b"MASTERDOWN ") => {
+            CheckStep::End(CheckResult::Busy(text(error)))
+        }
         // The rest of this error advises turning the protection off.
         Some(error) if error.starts_with(b"DENIED") => CheckStep::End(CheckResult::RefusesAddress(
             "DENIED, because it runs in protected mode".to_owned(),
@@ -133,6 +144,7 @@ fn amqp(response: &[u8]) -> Option<CheckStep> {
 /// Reads `response` as that of each server. For the fuzz targets.
 pub fn fuzz(response: &[u8]) {
     mysql::fuzz(response);
+    assert!(LoginResponse::of(response) != LoginResponse::Denied || response.starts_with(b"E"));
     for database in Database::ALL {
         assert!(next_step(database, response) != CheckStep::Read || response.len() < RESPONSE_MAX);
     }
@@ -153,10 +165,12 @@ mod tests {
 
     fn responses() -> Vec<(Database, Vec<u8>, CheckStep)> {
         let not_ready = |message: &str| CheckStep::End(CheckResult::NotReady(message.to_owned()));
+        let busy = |message: &str| CheckStep::End(CheckResult::Busy(message.to_owned()));
         let refuses = |message: &str| CheckStep::End(CheckResult::RefusesAddress(message.to_owned()));
         vec![
             (Postgres, b"R\0\0\0\x08\0\0\0\x03".to_vec(), READY),
             (Postgres, postgres_error("53300", "too many clients"), READY),
+            (Postgres, postgres_error("28000", "no entry"), CheckStep::End(CheckResult::DeniesCheck)),
             (Postgres, postgres_error("57P03", "starting up"), not_ready("starting up")),
             (MySql, mysql::packet(0, b"\x0a11.4\0"), READY),
             (MySql, mysql_error(2, 1045, "Access denied"), READY),
@@ -166,6 +180,9 @@ mod tests {
             (MySql, mysql_error(0, 1130, "not allowed"), refuses("not allowed")),
             (Redis, b"+PONG\r\n".to_vec(), READY),
             (Redis, b"-NOAUTH Authentication required.\r\n".to_vec(), READY),
+            (Redis, b"-MISCONF Errors writing\r\n".to_vec(), READY),
+            (Redis, b"-BUSY Redis is\r\n".to_vec(), busy("BUSY Redis is")),
+            (Redis, b"-MASTERDOWN Link\r\n".to_vec(), busy("MASTERDOWN Link")),
             (Redis, b"-LOADING the dataset\r\n".to_vec(), not_ready("LOADING the dataset")),
             (Redis, b"-DENIED Redis is\r\n".to_vec(), refuses("DENIED, because it runs in protected mode")),
             (Memcached, b"VERSION 1.6.18\r\n".to_vec(), READY),

@@ -4,17 +4,20 @@
 //! |---|---|
 //! | `mod` | how each kind is checked while it is healthy |
 //! | `check` | what a check sends to each, and what the response means |
+//! | `logins` | whether PostgreSQL's `pg_hba.conf` denies the node's clients |
 //! | `mysql` | MySQL's greeting, and the login that follows it |
 //! | `silence` | whether a server leaves its clients without a response |
 //! | `symptoms` | what in the traffic of a server calls for a check |
 
 mod check;
+mod logins;
 pub(crate) mod mysql;
 mod silence;
 mod symptoms;
 
 pub(crate) use check::needs_no_password;
 pub use check::{CheckResult, CheckStep, RESPONSE_MAX, fuzz, next_step, request};
+pub(crate) use logins::{LoginResponse, Logins};
 pub use symptoms::Symptoms;
 
 use p2p_types::Database;
@@ -24,7 +27,7 @@ use p2p_types::Database;
 pub enum Routine {
     /// A check in the server's protocol.
     Protocol,
-    /// The server must close a connection that ends without a byte.
+    /// The server must keep a connection open, and close it once it ends without a byte.
     EmptyConnection,
     /// The server's port must be open. Its [`Symptoms`] decide when it needs a check in its protocol.
     Port,

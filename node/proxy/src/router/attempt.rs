@@ -16,10 +16,11 @@ use super::{
     outcome::{self, AttemptError, CUT_BY_SERVER},
 };
 use crate::{
+    database::LoginResponse,
     endpoint::monotonic_time,
     insight::counted_code,
     registry::{Endpoint, Method},
-    upstream::hang_up,
+    upstream::{POSTGRES_LOGIN, hang_up},
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -46,6 +47,9 @@ const STREAM_AFTER: Duration = Duration::from_secs(2);
 
 /// From this many bytes on, an HTTP body is kept off the connection for calls. At 10 Mbit/s, they take 100 ms.
 const LARGE_BODY: u64 = 128 * 1024;
+
+/// The outcome of a login that PostgreSQL has denied.
+const LOGIN_DENIED: CallOutcome = CallOutcome::ServerError("PostgreSQL's 28000 (see pg_hba.conf)");
 
 /// The body of a response, as any transport returns it.
 pub(super) trait ResponseBody:
@@ -79,6 +83,8 @@ pub(super) struct Attempt {
     /// Whether the attempt tries a TCP server whose port was closed, in place of a provider. A failure to connect is then
     /// expected, and an ejection would only add an alarm.
     tries_closed_port: bool,
+    /// Whether the response begins with PostgreSQL's response to a login.
+    is_postgres_login: bool,
     /// Its status for the upstream's metrics, in which CANCELLED stands for all that is neither success nor failure. `None` if
     /// the attempt does not count there.
     code: Option<Code>,
@@ -117,6 +123,7 @@ impl Attempt {
             is_cut_by_server: false,
             has_queue: false,
             tries_closed_port: method.tries_closed_ports,
+            is_postgres_login: false,
             code: Some(Code::Cancelled),
             connection: None,
             outage_guard: None,
@@ -197,6 +204,8 @@ impl Attempt {
     /// Records the arrival of the response's headers.
     fn record_head<B>(&mut self, response: &Response<B>) {
         self.headers_at = Some(now());
+        self.is_postgres_login =
+            self.rules.carries_connections && response.headers().contains_key(POSTGRES_LOGIN);
         self.record_code(response.headers());
         if let Some(outcome) = attempt_outcome(response.headers()) {
             self.report_status(outcome, response.headers());
@@ -225,13 +234,23 @@ impl Attempt {
     }
 
     /// Records a data frame of the response. The first frame is the success of a stream, since a stream may never end.
-    pub(super) fn record_data(&mut self, length: usize) {
+    pub(super) fn record_data(&mut self, data: &[u8]) {
+        let length = data.len();
         if self.rules.carries_connections && !self.is_reported {
             // A TCP connection succeeds only with the first bytes from its server.
             if !tcp::has_payload(length) {
                 return;
             }
             self.method.record_bytes();
+            if self.is_postgres_login {
+                match LoginResponse::of(tcp::payload(data)) {
+                    LoginResponse::Undecided => return,
+                    // Like a 5xx, this may be due to the client or to the instance. Statistics do not count it as a failure,
+                    // or one client with a wrong user would page somebody.
+                    LoginResponse::Denied => return self.report(LOGIN_DENIED),
+                    LoginResponse::Admitted | LoginResponse::Other => {}
+                }
+            }
         }
         if let Some(bytes) = &mut self.response_bytes {
             *bytes += length as u64;

@@ -55,7 +55,7 @@ impl<B: Body<Data = Bytes, Error: Error + 'static>> Body for ForwardedBody<B> {
                 if let Some(Ok(frame)) = &mut polled {
                     match frame.trailers_mut() {
                         Some(trailers) => this.attempt.record_trailers(trailers),
-                        None => this.attempt.record_data(frame.data_ref().map_or(0, Bytes::len)),
+                        None => this.attempt.record_data(frame.data_ref().unwrap_or(&Bytes::new())),
                     }
                 }
                 polled

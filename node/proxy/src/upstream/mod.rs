@@ -32,7 +32,7 @@ mod problem;
 mod schema;
 mod state;
 
-pub(crate) use call::{CallSlot, QueueTicket, TicketPriority, Upstream, hang_up};
+pub(crate) use call::{CallSlot, POSTGRES_LOGIN, QueueTicket, TicketPriority, Upstream, hang_up};
 pub use call::{ConnectionGuard, StreamEnd, TcpInstance};
 pub use change::{
     commands::{Registered, RegistrationTerms, Selector},

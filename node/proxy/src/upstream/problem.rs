@@ -52,6 +52,9 @@ pub enum Problem {
     /// `grpc.health.v1` reports that the process is not serving, or an error.
     #[error("its health check answers {0}")]
     Unhealthy(String),
+    /// A database refuses commands for now, which makes it a last resort.
+    #[error("its health check answers {0}")]
+    Busy(String),
     /// The process does not implement `grpc.health.v1`, which the settings require.
     #[error("it implements no grpc.health.v1; add it there, or choose health auto, tcp or none")]
     NoHealth,
@@ -107,7 +110,7 @@ impl Problem {
             Self::Descriptors(_) => "descriptors",
             Self::Conflict(_) => "conflict",
             Self::NotGranted(_) => "not_granted",
-            Self::Unhealthy(_) => "unhealthy",
+            Self::Unhealthy(_) | Self::Busy(_) => "unhealthy",
             Self::NoHealth => "no_health",
             Self::Ca(_) => "ca",
         }
@@ -116,7 +119,7 @@ impl Problem {
     /// Whether a single occurrence is enough to stop sending calls to the process. A lost packet or a short stall is not enough.
     pub(crate) fn is_certain(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::Broken(_) => false,
+            Self::Timeout(_) | Self::Broken(_) | Self::Busy(_) => false,
             Self::Dial(error) => !error.is_timeout(),
             Self::Starting
             | Self::NoResponseYet

@@ -3,10 +3,13 @@
 //! A *hang-up* is a connection that the server ends at once, as a port forwarder does while the server behind it is down. A
 //! *fenced* instance has failed a binding `health_url`, and gets no call.
 
-use super::{CallSlot, StreamEnd, Upstream, hang_up};
+use super::{
+    CallSlot, StreamEnd, Upstream, hang_up,
+    traffic::Traffic,
+    watched::{POSTGRES_LOGIN, WatchedConnection},
+};
 use crate::{database::Routine, router::AttemptError};
-use http::Response;
-use http_body_util::BodyExt as _;
+use http::{HeaderValue, Response};
 use p2p_balancer::RetryReason;
 use p2p_transport::{
     error::{Fault, Reason},
@@ -69,13 +72,15 @@ impl Upstream {
             let logins = self.channel.connector().mysql_logins.clone();
             socket.take_back_if_unused(move |stream, received| logins.take_over(stream, received));
         }
-        if self.watched_database().is_some() {
-            self.traffic.symptoms.client_connected();
-        }
+        let watched = self.watch(WatchedConnection::opened);
         let upstream = self.clone();
         Ok(move |request| {
-            let request = upstream.watch_client(request);
-            upstream.annotate(tcp::serve(socket.clone(), request, slot), socket, end)
+            let request = watch_client(watched.as_ref(), request);
+            let mut response = tcp::serve(socket.clone(), request, slot);
+            if upstream.settings.checked_database() == Some(Database::Postgres) {
+                response.headers_mut().insert(POSTGRES_LOGIN, HeaderValue::from_static("1"));
+            }
+            upstream.annotate(response, watched, socket, end)
         })
     }
 
@@ -85,47 +90,34 @@ impl Upstream {
         ConnectionGuard { slot: CallSlot::counted(self), end: self.stream_end() }
     }
 
-    /// The kind of database, if its routine health check tests only the port. An open port does not show that the server hangs or
-    /// refuses clients, so its traffic is watched for such *symptoms*, which cause a check in the database's protocol.
-    fn watched_database(&self) -> Option<Database> {
-        self.settings.checked_database().filter(|database| Routine::of(*database) == Routine::Port)
+    /// Calls `start` to watch a connection, if the instance is a database whose routine health check tests only the port.
+    fn watch(&self, start: fn(Arc<Traffic>) -> WatchedConnection) -> Option<WatchedConnection> {
+        let database = self.settings.checked_database()?;
+        if Routine::of(database) == Routine::Port { Some(start(self.traffic.clone())) } else { None }
     }
 
-    /// Records when the client of `request` sends bytes.
-    fn watch_client(&self, request: Body) -> Body {
-        if self.watched_database().is_none() {
-            return request;
+    /// Adds to the `response` of a connection its watch, the mark of a hang-up, the `end` of its stream, and its instance.
+    fn annotate(
+        &self,
+        mut response: Response<Body>,
+        watched: Option<WatchedConnection>,
+        socket: Socket,
+        end: StreamEnd,
+    ) -> Response<Body> {
+        if let Some(watched) = watched {
+            response = response.map(|body| watched.watch_server(body));
         }
-        let traffic = self.traffic.clone();
-        Body::new(request.map_frame(move |frame| {
-            if frame.data_ref().is_some_and(|data| tcp::has_payload(data.len())) {
-                traffic.symptoms.record_client_bytes();
-            }
-            frame
-        }))
-    }
-
-    /// Records when the server of `response` sends bytes, or closes. A close is the only response to a client's last message.
-    fn watch_server(&self, response: Body) -> Body {
-        let Some(database) = self.watched_database() else { return response };
-        let mut responses = 0;
-        let traffic = self.traffic.clone();
-        Body::new(response.map_frame(move |frame| {
-            if let Some(data) = frame.data_ref() {
-                traffic.symptoms.record_server_bytes(database, responses, tcp::payload(data));
-                responses += 1;
-            }
-            frame
-        }))
-    }
-
-    /// Adds to the `response` of a connection the mark of a hang-up, the `end` of its stream, and its instance.
-    fn annotate(&self, response: Response<Body>, socket: Socket, end: StreamEnd) -> Response<Body> {
-        let mut response =
-            response.map(|body| hang_up::mark(self.watch_server(body), socket, self.traffic.clone()));
+        response = response.map(|body| hang_up::mark(body, socket, self.traffic.clone()));
         response.extensions_mut().insert(end);
         response.extensions_mut().insert(self.as_tcp_instance());
         response
+    }
+}
+
+fn watch_client(watched: Option<&WatchedConnection>, request: Body) -> Body {
+    match watched {
+        Some(watched) => watched.watch_client(request),
+        None => request,
     }
 }
 
@@ -146,8 +138,9 @@ impl ConnectionGuard {
             return Err(Fault::new(Reason::NotFound, fault.message));
         }
         let upstream = self.slot.upstream.clone();
-        let (response, socket) = tcp::resume(parked, upstream.watch_client(request), self.slot)
+        let watched = upstream.watch(WatchedConnection::resumed);
+        let (response, socket) = tcp::resume(parked, watch_client(watched.as_ref(), request), self.slot)
             .map_err(|_| upstream.fault(Reason::NotFound, "has reset the connection"))?;
-        Ok(upstream.annotate(response, socket, self.end))
+        Ok(upstream.annotate(response, watched, socket, self.end))
     }
 }

@@ -26,7 +26,7 @@ use p2p_transport::{
 use p2p_types::Protocol;
 use std::{
     future::pending,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::AtomicBool},
     time::Duration,
 };
 use tokio::{
@@ -59,6 +59,7 @@ pub(crate) fn open(settings: &Settings, own: &Arc<OwnAddresses>) -> Result<Chann
         health_url,
         source_changes: own.sources.changes(),
         pending_check: PendingCheck::default(),
+        is_check_denied: AtomicBool::new(false),
         mysql_logins: Arc::default(),
         pending_request: PendingRequest::default(),
         may_probe,
@@ -95,6 +96,8 @@ pub(crate) struct UpstreamConnector {
     pub(crate) health_url: Option<HealthEndpoint>,
     /// A database's health check that has timed out. The next check waits for it, instead of opening another connection.
     pub(crate) pending_check: PendingCheck,
+    /// Whether PostgreSQL's `pg_hba.conf` has denied the last check in its protocol.
+    pub(crate) is_check_denied: AtomicBool,
     pub(crate) mysql_logins: Arc<MySqlLogins>,
     /// The request that waits for the first response of an HTTP server.
     pub(crate) pending_request: PendingRequest,

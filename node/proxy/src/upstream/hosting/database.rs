@@ -13,7 +13,7 @@ use p2p_balancer::instance::Check;
 use p2p_types::{Database, lock};
 use std::{
     io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 use tokio::{
@@ -25,6 +25,8 @@ use tokio::{
 
 /// How long one connection waits for its response, over several checks.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a server must keep an empty connection open. A forwarder on the same host closes it sooner if its server is down.
+const EMPTY_CONNECTION_TIME: Duration = Duration::from_millis(100);
 const NO_RESPONSE: Problem = Problem::Timeout("the health check");
 
 /// The task of a check that has timed out. The next check waits for the same task. If each check opened its own connection, a
@@ -40,8 +42,12 @@ pub(super) async fn check(
     channel: &Channel,
     check_timeout: Duration,
 ) -> Result<(), CheckFailure> {
-    let (problem, remedy) = match await_result(database, routine, channel, check_timeout).await {
-        Ok(CheckResult::Ready) => return Ok(()),
+    let result = await_result(database, routine, channel, check_timeout).await;
+    let is_denied = matches!(result, Ok(CheckResult::DeniesCheck));
+    channel.connector().is_check_denied.store(is_denied, Ordering::Relaxed);
+    let (problem, remedy) = match result {
+        Ok(CheckResult::Ready | CheckResult::DeniesCheck) => return Ok(()),
+        Ok(CheckResult::Busy(message)) => (Problem::Busy(format!("{:?}", short(&message))), None),
         Ok(CheckResult::NotReady(message)) => (Problem::Unhealthy(format!("{:?}", short(&message))), None),
         Ok(CheckResult::RefusesAddress(message)) => {
             (Problem::Unhealthy(format!("{:?}", short(&message))), Some(Remedy::AdmitAddress(database)))
@@ -114,8 +120,11 @@ async fn connect_and_check(
 }
 
 /// Waits until the server closes an empty connection. The kernel accepts connections for a frozen server, but only a running
-/// server closes them. A reset is a close, too.
+/// server closes them. A reset is a close, too. A close before the node's own fails.
 async fn await_close(stream: &mut TcpStream) -> io::Result<CheckResult> {
+    if let Ok(Err(closed)) = timeout(EMPTY_CONNECTION_TIME, stream.read_u8()).await {
+        return Err(closed);
+    }
     stream.shutdown().await.ok();
     stream.read_u8().await.ok();
     Ok(CheckResult::Ready)

@@ -99,6 +99,7 @@ impl From<Problem> for CheckFailure {
             | Problem::Conflict(_)
             | Problem::NotGranted(_)
             | Problem::Unhealthy(_)
+            | Problem::Busy(_)
             | Problem::NoHealth
             | Problem::Ca(_) => false,
         };

@@ -232,10 +232,10 @@ impl Watch {
     }
 
     /// The health check. Some databases log each check in their protocol, so a database gets only its *routine*, a quieter check,
-    /// unless it `is_in_question` or has a *symptom*: it has refused a client, or leaves clients without a response.
+    /// unless it `is_in_question` or has a *symptom*: a connection has been brief, or gets no response.
     async fn check(&self, is_in_question: bool) -> Result<(), CheckFailure> {
         let Upstream { id, settings, channel, traffic, .. } = &*self.upstream;
-        if traffic.symptoms.take() || is_in_question {
+        if traffic.take_symptoms() || is_in_question {
             return health::check(&id.name, settings, channel).await;
         }
         health::check_routinely(&id.name, settings, channel).await
