@@ -18,7 +18,7 @@ def view_token(pair: Pair) -> str:
 
 def open_page(pair: Pair, stack: ExitStack) -> Browser:
     """A browser that shows the healthy cluster to a token with --view."""
-    browser = stack.enter_context(Browser())
+    browser: Browser = stack.enter_context(Browser())
     browser.look(1280, 860)
     browser.open(f"https://localhost:{pair.entry.port}/ui#token={view_token(pair)}")
     await_texts(browser, "#health", "healthy")

@@ -171,7 +171,7 @@ fn fix_for_server(instance: &StatsRow) -> String {
              their clients end, let an admin give their route in the policy `long_poll: true`"
         );
     }
-    format!("{show}; as root on {node}, read the server's log, and repair what fails its check")
+    format!("{show}; as root on {node}, repair what this finding describes; the server's log may say more")
 }
 
 /// The finding for the problem of `row`.
@@ -187,8 +187,9 @@ fn finding(kind: FindingKind, row: &StatsRow) -> Finding {
         EJECTED | OVERLOADED => "its calls go to other instances, and may fail if there are none",
         _ => "callers get errors, or will once no other instance is left",
     };
-    let hangs = kind == FindingKind::InstanceFailing && row.hangs;
-    let fix = if hangs || row.state == ServiceState::NotServing.as_str() {
+    // A tap shows no error for calls that get no answer.
+    let is_reported_by_its_node = kind == FindingKind::InstanceFailing && (row.hangs || row.is_stalled);
+    let fix = if is_reported_by_its_node || row.state == ServiceState::NotServing.as_str() {
         fix_for_server(row)
     } else {
         format!(

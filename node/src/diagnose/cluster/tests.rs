@@ -255,6 +255,8 @@ fn a_fix_begins_with_what_a_viewer_may_run_and_says_who_does_the_rest() {
     let dead = members::without_provider(&[host(MemberState::Alive, Some("not_serving"))], &[], 0).remove(0);
     assert!(dead.fix.contains("as root on w1, delete its entry in the node's configuration"), "{}", dead.fix);
     assert!(fix("serving", false).contains("p2pctl rpc tap"));
+    let frozen = StatsRow { is_stalled: true, ..instance("w1", "serving", true) };
+    assert!(of_calls(&[frozen, instance("w2", "serving", false)], &[])[0].fix.starts_with(for_viewer));
     assert!(of_member("w1", MemberState::Down).unwrap().fix.starts_with("start its host"));
     assert!(cut_off("c1", 2, &[("w1", ""), ("w2", "")]).unwrap().fix.contains("start them"));
     let stopped = members::without_provider(&[host(MemberState::Left, None)], &[], 99);

@@ -41,7 +41,7 @@ impl PolicyChecks {
                 OverruleCause::Ignored(_) | OverruleCause::Audited(_) => (
                     "either the policy is out of date, or this node claims a service of others",
                     format!(
-                        "`p2pctl policy get` shows that line; let an admin list {node} there; or, {}",
+                        "`p2pctl policy get` shows that entry; let an admin list {node} there; or, {}",
                         advice::remove_service(&service, node.as_str())
                     ),
                 ),

@@ -242,10 +242,14 @@ impl Row<'_> {
 
     fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        if let Some(upstream) = self.upstream
-            && !upstream.problem.is_empty()
-        {
-            problems.push(upstream.problem.clone());
+        if let Some(upstream) = self.upstream {
+            if !upstream.problem.is_empty() {
+                problems.push(upstream.problem.clone());
+            } else if upstream.hangs {
+                problems.push("it responds to no request, and its callers give up".to_owned());
+            } else if !upstream.login_problem.is_empty() {
+                problems.push(upstream.login_problem.clone());
+            }
         }
         if self.is_first {
             problems.extend(ejections(self.service));
@@ -494,6 +498,19 @@ shop.Stock   not_serving  -                      http://127.0.0.1:50052  0
         let text = table(&[service], Detail::Wide).render(false);
         assert!(text.contains("excluded  w1(excluded)  postgres://127.0.0.1:5432"), "{text}");
         assert!(text.contains("`providers` in the policy excludes w1"), "{text}");
+    }
+
+    #[test]
+    fn an_instance_that_passes_its_check_but_serves_nobody_has_a_problem() {
+        let healthy =
+            UpstreamInfo { state: ServiceState::Serving.into(), healthy: true, ..UpstreamInfo::default() };
+        let upstreams = vec![
+            UpstreamInfo { hangs: true, ..healthy.clone() },
+            UpstreamInfo { login_problem: "its pg_hba.conf denies".into(), ..healthy },
+        ];
+        let service = ServiceInfo { name: "db".into(), upstreams, ..ServiceInfo::default() };
+        let text = table(&[service], Detail::Wide).render(false);
+        assert!(text.contains("responds to no request") && text.contains("pg_hba.conf denies"), "{text}");
     }
 
     #[test]

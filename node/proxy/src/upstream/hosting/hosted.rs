@@ -542,8 +542,8 @@ impl Hosted {
         // Only a server on this host has a source address.
         let address = if connector.dialler.source().is_some() { "samehost" } else { "NODE_ADDRESS/32" };
         format!(
-            "its pg_hba.conf denies the health check, and no client has stayed connected lately (add the line `host all all \
-             {address} scram-sha-256`, and reload PostgreSQL)"
+            "its pg_hba.conf denies the health check, and no client has stayed connected lately (unless they use a wrong \
+             user or database, add the line `host all all {address} scram-sha-256`, and reload PostgreSQL)"
         )
     }
 
