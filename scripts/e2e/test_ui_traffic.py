@@ -190,6 +190,7 @@ def test_similar_failing_services_keep_their_order_focus_and_labels(pair, stack)
     pair.register("busy", serve_http(stack), "http")
     for name in *names, "busy":
         pair.awaits(name, "serving")
+        pair.cluster.p2pctl("policy", "allow", name, "--caller=token")
     # Twelve services with four callers each have more pairs than the graph draws.
     tokens = [pair.cluster.p2pctl("token", "issue", f"--subject=app-{number}", "--scope=*") for number in range(4)]
     listener = pair.listen()
