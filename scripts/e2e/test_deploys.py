@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import signal
 import socket
@@ -291,5 +292,6 @@ def test_a_drain_of_half_an_hour_is_a_warning_also_after_a_restart(fleet):
     assert fleet.cluster.attempt("cluster", "status").returncode == 6
     assert "31m ago" in fleet.services("b", "list")
     assert "draining for 31m" in fleet.services("c", "stats", "--by=instance")
-    fleet.cluster.p2pctl(*finding["fix"].split("`")[1].split()[1:])
-    assert not findings()
+    [enable] = re.findall(r"as root on b, run `p2pctl services ([^`]+)`", finding["fix"])
+    fleet.services("b", *enable.split())
+    wait_for(lambda: not findings(), "the finding has cleared", interval=0.5)
