@@ -57,6 +57,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.Evidence.at", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute("p2p.v1.Evidence.from", "#[serde(with = \"crate::json::member_state\")]")
         .field_attribute("p2p.v1.Evidence.to", "#[serde(with = \"crate::json::member_state\")]")
+        .type_attribute(
+            "p2p.v1.ActiveInstanceChange",
+            format!("{json} #[serde(tag = \"kind\", rename = \"active_instance\")]"),
+        )
+        .field_attribute("p2p.v1.ActiveInstanceChange.at", "#[serde(with = \"crate::json::timestamp\")]")
+        .type_attribute("p2p.v1.EventsResponse.event", format!("{json} #[serde(untagged)]"))
         .type_attribute("p2p.v1.RevocationInfo", json)
         .field_attribute("p2p.v1.RevocationInfo.before", "#[serde(with = \"crate::json::timestamp\")]")
         .field_attribute("p2p.v1.RevocationInfo.expires_at", "#[serde(with = \"crate::json::timestamp\")]")
@@ -79,6 +85,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute(
             "p2p.v1.ServiceProvider.instance",
             "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
+        .field_attribute(
+            "p2p.v1.ServiceProvider.active_since",
+            "#[serde(with = \"crate::json::timestamp\", skip_serializing_if = \"Option::is_none\")]",
+        )
+        .field_attribute(
+            "p2p.v1.ServiceProvider.inactive",
+            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
         )
         .type_attribute("p2p.v1.UpstreamInfo", json)
         .field_attribute("p2p.v1.UpstreamInfo.state", "#[serde(with = \"crate::json::service_state\")]")
@@ -147,6 +161,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("p2p.v1.Finding", json)
         .field_attribute("p2p.v1.UpstreamInfo.declines", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.excluded", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.inactive", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.standby", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.starting", "#[serde(skip)]")
         .field_attribute("p2p.v1.Stats.admitted", "#[serde(skip)]")
@@ -171,6 +186,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "p2p.v1.StatsRow.state_seconds",
             "#[serde(skip_serializing_if = \"Option::is_none\")]",
         )
+        .field_attribute(
+            "p2p.v1.StatsRow.active_since",
+            "#[serde(with = \"crate::json::timestamp\", skip_serializing_if = \"Option::is_none\")]",
+        )
+        .field_attribute("p2p.v1.StatsRow.inactive", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
         .field_attribute("p2p.v1.StatsRow.hangs", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.http", "#[serde(skip)]")
         .field_attribute("p2p.v1.StatsRow.earlier_calls", "#[serde(skip)]")

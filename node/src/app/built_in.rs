@@ -116,8 +116,8 @@ fn between_nodes(
         .max_decoding_message_size(upstream::REQUEST_MAX);
     let queue = QueueServiceServer::new(Tickets { router: parts.router.clone() })
         .max_decoding_message_size(queue::REQUEST_MAX);
-    let links =
-        LinkServiceServer::new(Links { pool: pool.clone() }).max_decoding_message_size(link::REQUEST_MAX);
+    let links = LinkServiceServer::new(Links { local: parts.local.clone(), pool: pool.clone() })
+        .max_decoding_message_size(link::REQUEST_MAX);
     let tunnel_end = TunnelEndServiceServer::new(TunnelEnd::new(in_flight, pool.clone()));
     Ok(vec![
         LocalService::new(gossip, own_schema.clone())?,
@@ -203,6 +203,7 @@ fn cluster(parts: &Parts) -> Cluster {
         auth: parts.auth.clone(),
         enrolment: parts.enrolment.clone(),
         registry: parts.registry.clone(),
+        event_sources: parts.event_sources(),
         shutdown: parts.shutdown.clone(),
     }
 }

@@ -6,6 +6,8 @@ use crate::{
     diagnose::node::{instances::InstanceChecks, policy::PolicyChecks, report::OwnReport},
     local_node::LocalNode,
     rpc::{
+        active_log::ActiveLog,
+        events::EventSources,
         generic::GenericCalls,
         insight::{LocalListeners, Statistics},
         services::UserServices,
@@ -32,6 +34,7 @@ pub(super) struct Parts {
     pub(super) rotation: Arc<Rotation>,
     pub(super) router: Arc<Router>,
     pub(super) registry: Arc<Registry>,
+    pub(super) active_log: Arc<ActiveLog>,
     pub(super) auth: Arc<Auth>,
     pub(super) insight: Arc<Insight>,
     pub(super) tracer: Tracer,
@@ -51,6 +54,14 @@ impl Parts {
             limits: self.limits.clone(),
             audit: self.audit.clone(),
             router: self.router.clone(),
+        }
+    }
+
+    pub(super) fn event_sources(&self) -> EventSources {
+        EventSources {
+            local: self.local.clone(),
+            registry: self.registry.clone(),
+            active_log: self.active_log.clone(),
         }
     }
 

@@ -1,9 +1,9 @@
 //! The steps of a start, in their order. [`NodeBuilder`](super::NodeBuilder) takes them.
 
 use super::{
-    built_in, certificate,
+    built_in, certificate, copy,
     error::StartError,
-    listen::{listen, listen_locally, security},
+    listen::{Port, listen_locally, port_error, security},
     listeners::AllListeners,
     node::{Node, NodeHandles},
     parts::Parts,
@@ -17,7 +17,7 @@ use super::{
 use crate::{
     gateway::Gateway,
     local_node::LocalNode,
-    rpc::system::NodeFacts,
+    rpc::{active_log::ActiveLog, system::NodeFacts},
     server::{
         CallThreads, LocalSocket, Server, ServerLimits, Stack, listener::BoundListeners,
         resume::handover::ParkedSockets, stack::StackSetup,
@@ -60,10 +60,13 @@ use std::{
     collections::BTreeSet,
     io,
     net::SocketAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Instant, SystemTime},
 };
-use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle};
 use tonic::body::Body;
 
 /// Runs the preflight, and locks and reads the state directory. An issue of the preflight does not fail the start here: an
@@ -81,6 +84,10 @@ pub(super) async fn open_state(
         if !may_join && !owned_config.state_directory.exists() {
             configured::usable(&owned_config, &IdentityFiles::of(&owned_config), UnixTime::now())?;
         }
+        // A join removes the mark of a copy.
+        if !certificate::will_join(&owned_config, may_join) {
+            copy::check_mark(&owned_config)?;
+        }
         state::open(&owned_config).map(|state| (prepared, state))
     })
     .await??;
@@ -94,7 +101,7 @@ pub(super) async fn open_state(
 
 /// The node's sockets, and the threads that will serve them.
 pub(super) struct Ports {
-    listener: TcpListener,
+    port: Port,
     listening: SocketAddr,
     local: Option<LocalSocket>,
     threads: CallThreads,
@@ -103,12 +110,15 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Opens the port and the local socket, and starts the call threads. This step comes before the certificate: the port
-    /// determines the address to advertise, and a coordinator dials it at a join.
-    pub(super) async fn bind(config: &Config, is_daemon: bool) -> Result<Self, StartError> {
+    /// Binds the port, opens the local socket, and starts the call threads. This step comes before the certificate: the port
+    /// determines the address to advertise. Only a node that `will_join` listens at once, because a coordinator dials back.
+    pub(super) async fn bind(config: &Config, is_daemon: bool, will_join: bool) -> Result<Self, StartError> {
         let address = SocketAddr::new(config.bind_address, config.port);
-        let listener = listen(address).await?;
-        let listening = listener.local_addr().map_err(|error| StartError::Listen { address, error })?;
+        let mut port = Port::bind(address).map_err(|error| port_error(address, error))?;
+        if will_join {
+            port = Port::Listening(port.listen().map_err(|error| port_error(address, error))?);
+        }
+        let listening = port.address().map_err(|error| port_error(address, error))?;
         let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
         let default_threads = if is_daemon { CallThreads::default_count() } else { 0 };
         let (shutdown, watch) = Shutdown::new();
@@ -117,7 +127,7 @@ impl Ports {
             address: listening,
             error: io::Error::new(error.kind(), format!("cannot start {threads} call_threads: {error}")),
         })?;
-        Ok(Self { listener, listening, local, threads, shutdown, watch })
+        Ok(Self { port, listening, local, threads, shutdown, watch })
     }
 }
 
@@ -140,6 +150,8 @@ pub(super) struct StartingNode {
     cluster: ClusterId,
     /// Whether the node can never have peers.
     is_standalone: bool,
+    /// Whether this start has joined, so that no other host can have the node's key.
+    has_joined: bool,
     /// The coordinators that its join token has named.
     join_seeds: Vec<SeedAddress>,
     listening: SocketAddr,
@@ -183,6 +195,7 @@ impl StartingNode {
         if config.outbound_only {
             p2p_transport::connect::allow_proxy();
         }
+        let has_joined = certificate::will_join(&config, join.is_some());
         let source = join.or_else(|| config.join_token_file.clone().map(JoinSource::File));
         let metrics = Arc::new(Metrics::default());
         metrics.register("state_writes", "Writes of state files and journals, by result; after a failure, check the disk of state_directory", writes.metric());
@@ -205,6 +218,7 @@ impl StartingNode {
             id: current_identity.spiffe().clone(),
             cluster: current_identity.cluster_id().clone(),
             is_standalone: current_identity.is_standalone() || !config.https_enabled,
+            has_joined,
             join_seeds: tokens.coordinators(),
             listening: ports.listening,
             advertised: advertise::addresses(&config, ports.listening).await,
@@ -276,7 +290,8 @@ impl StartingNode {
         DataPlane { router: Arc::new(router), registry, auth, insight, tracer }
     }
 
-    /// Starts gossip, which has no peers yet, and enforces the stored policy.
+    /// Starts gossip unless another process holds the node's name, and enforces the stored policy. Sets `is_visible` just before
+    /// other nodes can hear of this one.
     pub(super) async fn start_gossip(
         &self,
         data_plane: &DataPlane,
@@ -284,7 +299,8 @@ impl StartingNode {
         writer: RevocationWriter,
         stored_revocations: StoredRevocations,
         policy: PolicyFile,
-    ) -> Membership {
+        is_visible: &AtomicBool,
+    ) -> Result<Membership, StartError> {
         let Self { config, identity, metrics, .. } = self;
         let file = Arc::new(file);
         let knows_members = !file.members().is_empty();
@@ -330,13 +346,19 @@ impl StartingNode {
                 autosave: config.state_autosave_interval,
             },
         };
-        let (gossip, task) = gossip::spawn(setup, metrics);
+        let (gossip, task) = gossip::build(setup, metrics);
+        // The stored bans are in force now, so an evicted coordinator cannot pose as the holder of the name.
+        if !self.is_standalone && !self.has_joined {
+            copy::check_name_is_free(config, identity, self.seeds(), &file.members()).await?;
+        }
+        is_visible.store(true, Ordering::Relaxed);
+        let task = tokio::spawn(task);
         let enforcer =
             Box::new(PolicyEnforcer { registry: data_plane.registry.clone(), auth: data_plane.auth.clone() });
         let revocations = self.revocations.clone();
         let policy =
             PolicyStore::new(policy, identity.clone(), gossip.clone(), enforcer, revocations, metrics).await;
-        Membership { gossip, task, file, writer_ended, policy, wait }
+        Ok(Membership { gossip, task, file, writer_ended, policy, wait })
     }
 
     /// Builds enrolment, whose handovers of ids go into gossip's revocation log.
@@ -423,6 +445,7 @@ impl StartingNode {
                 allows_remote_upstreams,
                 metrics,
             ),
+            active_log: ActiveLog::start(&registry),
             limits,
             audit: self.audit.clone(),
             enrolment,
@@ -454,6 +477,7 @@ impl StartingNode {
             auth: parts.auth.clone(),
             shutdown: parts.shutdown.clone(),
             statistics: parts.statistics(),
+            event_sources: parts.event_sources(),
             generic: parts.generic_calls(),
             max_message_bytes: config.rpc_max_message_bytes as usize,
             metrics: metrics.clone(),
@@ -489,6 +513,7 @@ impl StartingNode {
         taken_ports: TakenPorts,
     ) -> Result<(Node, BoundListeners), StartError> {
         let Self { config, identity, anchors, metrics, .. } = self;
+        let listener = ports.port.listen().map_err(|error| port_error(self.listening, error))?;
         // 1. Build the server, the publisher of this node's records, and the handles that a reload needs.
         let server = Server::new(
             ports.threads,
@@ -542,7 +567,7 @@ impl StartingNode {
             let streams = self.pool.streams();
             streams.switch_on(calls_of_peers(stack), is_unary, self.address(), self.shutdown.clone());
         }
-        let server_task = tokio::spawn(server.clone().run(ports.listener, ports.local, ports.watch));
+        let server_task = tokio::spawn(server.clone().run(listener, ports.local, ports.watch));
         // 4. Hand the background tasks to the node: the renewal of certificates, and `memory`, which saves the members'
         //    addresses.
         let renewal = if self.is_standalone { None } else { Some(self.renewal(&parts, &publisher)) };

@@ -1,8 +1,8 @@
-//! `GET /cluster/events`: what this node has observed of members, oldest first.
+//! `GET /cluster/events`: what this node has observed of members and active instances, oldest first.
 //!
 //! `?node=NODE_ID&limit=100` selects one member, and the newest events only. Both are optional.
 
-use p2p_proto::v1::Evidence;
+use p2p_proto::v1::events_response::Event;
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::NodeId;
 use serde_json::{Value, json};
@@ -45,9 +45,13 @@ impl Query {
     }
 
     /// The newest of `events`, which are sorted from oldest to newest, in the same order.
-    pub(super) fn list(&self, mut events: Vec<Evidence>) -> Value {
+    pub(super) fn list(&self, mut events: Vec<Event>) -> Value {
         if let Some(node) = &self.node {
-            events.retain(|event| event.node_id == node.as_str());
+            events.retain(|event| match event {
+                Event::Evidence(evidence) => evidence.node_id == node.as_str(),
+                Event::ActiveInstance(change) => change.node_id == node.as_str(),
+                Event::Missed(_) => false,
+            });
         }
         let newest = &events[events.len().saturating_sub(self.limit)..];
         json!({"schema": "p2pctl/v1", "kind": "EventList", "items": newest})
@@ -57,6 +61,7 @@ impl Query {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use p2p_proto::v1::{ActiveInstanceChange, Evidence};
 
     fn list_for(query: &str) -> Vec<String> {
         let event = |(node, kind): (&str, &str)| Evidence {
@@ -65,7 +70,7 @@ mod tests {
             ..Evidence::default()
         };
         let events = [("a", "joined"), ("b", "joined"), ("a", "refused"), ("a", "ran_out")].map(event);
-        let list = Query::parse(query).expect("a query").list(events.into());
+        let list = Query::parse(query).expect("a query").list(events.map(Event::Evidence).into());
         let items = list["items"].as_array().expect("items").iter();
         items.map(|item| format!("{} {}", item["node_id"], item["kind"]).replace('"', "")).collect()
     }
@@ -77,6 +82,14 @@ mod tests {
         assert_eq!(list_for("node=a&limit=2"), ["a refused", "a ran_out"]);
         assert_eq!(list_for("node=b"), ["b joined"]);
         assert_eq!(list_for("node=c"), [""; 0]);
+    }
+
+    #[test]
+    fn a_change_of_the_active_instance_has_a_kind_and_no_state_of_a_member() {
+        let change = ActiveInstanceChange { node_id: "a".to_owned(), ..ActiveInstanceChange::default() };
+        let list = Query::parse("node=a").expect("a query").list(vec![Event::ActiveInstance(change)]);
+        assert_eq!(list["items"][0]["kind"], "active_instance");
+        assert_eq!(list["items"][0].get("to"), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! | `GET /metrics` | members, and anybody on loopback (`metrics_require_auth`) | Prometheus text or OpenMetrics, gzip if asked for; `?node=` for members: those of another |
 //! | `GET /.well-known/jwks.json` | anybody | the keys that verify access tokens (RFC 7517) |
 //! | `GET /cluster/nodes` | members | the members, as in `p2pctl cluster nodes -o json`; filtered by role and state, in pages |
-//! | `GET /cluster/events` | members | the newest events of members, as in `p2pctl cluster events -o json`; of all or of one |
+//! | `GET /cluster/events` | members | the newest events of members and active instances, as in `p2pctl cluster events -o json`; of all or of one |
 //! | `GET /prometheus/targets` | members | the members as Prometheus targets, which it can get from any node (`http_sd_config`) |
 //! | `POST /rpc` | members | JSON-RPC 2.0 |
 //! | `GET /openapi.json` | anybody | this table for programs: `openapi.json` beside this file |
@@ -38,7 +38,7 @@ pub(crate) use metadata::is_metadata;
 
 use crate::{
     local_node::LocalNode,
-    rpc::{self, cluster, generic::GenericCalls, insight::Statistics},
+    rpc::{cluster, events::EventSources, generic::GenericCalls, insight::Statistics},
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -86,6 +86,7 @@ pub(crate) struct Gateway {
     pub auth: Arc<Auth>,
     pub shutdown: ShutdownWatch,
     pub statistics: Statistics,
+    pub event_sources: EventSources,
     pub generic: GenericCalls,
     /// Maximum size of the body of `POST /rpc`, in bytes.
     pub max_message_bytes: usize,
@@ -162,7 +163,7 @@ impl Gateway {
             }
             Endpoint::ClusterEvents => {
                 let query = events::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.list(rpc::events::retained(&self.local.gossip).await?);
+                let list = query.list(self.event_sources.retained().await?);
                 compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::PrometheusTargets => {

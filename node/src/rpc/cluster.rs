@@ -30,6 +30,7 @@ pub(crate) struct Cluster {
     pub auth: Arc<Auth>,
     pub enrolment: Arc<Enrolment>,
     pub registry: Arc<Registry>,
+    pub event_sources: events::EventSources,
     pub shutdown: ShutdownWatch,
 }
 
@@ -58,7 +59,7 @@ impl ClusterService for Cluster {
     type EventsStream = events::Events;
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<events::Events>, Status> {
-        let events = events::events(&self.local.gossip, &self.shutdown, request.into_inner().follow).await;
+        let events = self.event_sources.stream(&self.shutdown, request.into_inner().follow).await;
         events.map(Response::new).map_err(|fault| fault.to_status())
     }
 

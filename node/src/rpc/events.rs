@@ -1,11 +1,17 @@
-//! Evidence for and against members, as this node has observed it: for one member, or as a stream.
+//! What this node has observed: the evidence for and against one member, or the events of all members and active instances.
 
-use super::cluster::timestamp_ms;
+use super::{active_log::ActiveLog, cluster::timestamp_ms};
 use crate::local_node::LocalNode;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use p2p_cluster::gossip::Gossip;
 use p2p_gossip::engine;
-use p2p_proto::v1::{EventsResponse, Evidence, MemberState, NodeInfo, WhyResponse, events_response::Event};
+use p2p_proto::{
+    Timestamp,
+    v1::{
+        ActiveInstanceChange, EventsResponse, Evidence, MemberState, NodeInfo, WhyResponse,
+        events_response::Event,
+    },
+};
+use p2p_proxy::registry::Registry;
 use p2p_transport::{
     error::{Fault, Reason},
     shutdown::{Phase, ShutdownWatch},
@@ -86,56 +92,98 @@ fn why_missing(
     }
 }
 
-/// The events of members that this node retains, oldest first.
-///
-/// # Errors
-///
-/// If the node is shutting down.
-pub(crate) async fn retained(gossip: &Gossip) -> Result<Vec<Evidence>, Fault> {
-    let (past, _upcoming) = gossip.watch().await.ok_or_else(shutdown_fault)?;
-    Ok(past.iter().map(|evidence| to_message(evidence)).collect())
+/// Where a node's events come from: gossip has those of members, and the log those of active instances.
+#[derive(Debug)]
+pub(crate) struct EventSources {
+    pub local: LocalNode,
+    pub registry: Arc<Registry>,
+    pub active_log: Arc<ActiveLog>,
+}
+
+/// The events to come.
+struct Upcoming {
+    evidence: Receiver<Arc<engine::Evidence>>,
+    changes: Receiver<ActiveInstanceChange>,
+}
+
+impl EventSources {
+    /// The events that this node retains, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// If the node is shutting down.
+    pub(crate) async fn retained(&self) -> Result<Vec<Event>, Fault> {
+        let (past, _upcoming) = self.watch().await?;
+        Ok(past)
+    }
+
+    /// The events that this node retains and, with `follow`, new events until the caller disconnects or the node stops.
+    pub(super) async fn stream(&self, shutdown: &ShutdownWatch, follow: bool) -> Result<Events, Fault> {
+        let (past, upcoming) = self.watch().await?;
+        let past = stream::iter(past).map(response_of);
+        if !follow {
+            return Ok(past.map(Ok).boxed());
+        }
+        let stopped = stream::once(async { Err(shutdown_fault().to_status()) });
+        Ok(past.chain(follow_events(upcoming, shutdown.clone())).map(Ok).chain(stopped).boxed())
+    }
+
+    async fn watch(&self) -> Result<(Vec<Event>, Upcoming), Fault> {
+        let (past_evidence, evidence) = self.local.gossip.watch().await.ok_or_else(shutdown_fault)?;
+        let (past_changes, changes) = self.active_log.watch(&self.registry, &self.local.view());
+        Ok((merge(&past_evidence, past_changes), Upcoming { evidence, changes }))
+    }
+}
+
+/// Merges two lists by time. Each keeps its own order, even if the clock has stepped back.
+fn merge(evidence: &[Arc<engine::Evidence>], changes: Vec<ActiveInstanceChange>) -> Vec<Event> {
+    let sort_key = |at: Option<Timestamp>| at.map(|at| (at.seconds, at.nanos));
+    let mut changes = changes.into_iter().peekable();
+    let mut events = Vec::new();
+    for entry in evidence {
+        let message = to_message(entry);
+        while let Some(change) = changes.next_if(|change| sort_key(change.at) < sort_key(message.at)) {
+            events.push(Event::ActiveInstance(change));
+        }
+        events.push(Event::Evidence(message));
+    }
+    events.extend(changes.map(Event::ActiveInstance));
+    events
 }
 
 fn shutdown_fault() -> Fault {
     Fault::new(Reason::ShuttingDown, "this node is shutting down")
 }
 
-/// The events that this node retains and, with `follow`, new events until the caller disconnects or the node stops.
-pub(super) async fn events(gossip: &Gossip, shutdown: &ShutdownWatch, follow: bool) -> Result<Events, Fault> {
-    let (past, upcoming) = gossip.watch().await.ok_or_else(shutdown_fault)?;
-    let past = stream::iter(past).map(|evidence| event_of(&evidence));
-    if !follow {
-        return Ok(past.map(Ok).boxed());
-    }
-    let stopped = stream::once(async { Err(shutdown_fault().to_status()) });
-    Ok(past.chain(follow_events(upcoming, shutdown.clone())).map(Ok).chain(stopped).boxed())
-}
-
 /// The events to come, until gossip ends or the node drains.
-fn follow_events(
-    upcoming: Receiver<Arc<engine::Evidence>>,
-    shutdown: ShutdownWatch,
-) -> impl stream::Stream<Item = EventsResponse> {
+fn follow_events(upcoming: Upcoming, shutdown: ShutdownWatch) -> impl stream::Stream<Item = EventsResponse> {
     stream::unfold((upcoming, shutdown), |(mut upcoming, mut shutdown)| async move {
         let event = tokio::select! {
-            next = next(&mut upcoming) => next?,
+            // A member's failure comes before the change that it causes.
+            biased;
             () = shutdown.reached(Phase::Draining) => return None,
+            next = next(&mut upcoming.evidence, |evidence| event_of(&evidence)) => next?,
+            next = next(&mut upcoming.changes, Event::ActiveInstance) => next?,
         };
-        Some((event, (upcoming, shutdown)))
+        Some((response_of(event), (upcoming, shutdown)))
     })
 }
 
-/// The next event or, after a gap, how many were missed. `None` once gossip has ended.
-async fn next(upcoming: &mut Receiver<Arc<engine::Evidence>>) -> Option<EventsResponse> {
+/// The next event or, after a gap, how many were missed. `None` once its source has ended.
+async fn next<T: Clone>(upcoming: &mut Receiver<T>, to_event: fn(T) -> Event) -> Option<Event> {
     match upcoming.recv().await {
-        Ok(evidence) => Some(event_of(&evidence)),
-        Err(RecvError::Lagged(missed)) => Some(EventsResponse { event: Some(Event::Missed(missed)) }),
+        Ok(received) => Some(to_event(received)),
+        Err(RecvError::Lagged(missed)) => Some(Event::Missed(missed)),
         Err(RecvError::Closed) => None,
     }
 }
 
-fn event_of(evidence: &engine::Evidence) -> EventsResponse {
-    EventsResponse { event: Some(Event::Evidence(to_message(evidence))) }
+fn response_of(event: Event) -> EventsResponse {
+    EventsResponse { event: Some(event) }
+}
+
+fn event_of(evidence: &engine::Evidence) -> Event {
+    Event::Evidence(to_message(evidence))
 }
 
 fn to_message(evidence: &engine::Evidence) -> Evidence {
@@ -171,31 +219,45 @@ mod tests {
         })
     }
 
+    fn change(unix_ms: u64) -> ActiveInstanceChange {
+        ActiveInstanceChange { at: Some(timestamp_ms(unix_ms)), ..ActiveInstanceChange::default() }
+    }
+
+    #[test]
+    fn a_change_follows_the_evidence_of_its_time() {
+        let merged = merge(&[evidence(2), evidence(4)], vec![change(1), change(2), change(5)]);
+        let member = |at| event_of(&evidence(at));
+        let active = |at| Event::ActiveInstance(change(at));
+        assert_eq!(merged, [active(1), member(2), active(2), member(4), active(5)]);
+    }
+
     #[tokio::test]
     async fn a_slow_reader_gets_the_number_of_missed_events() {
         let sender = broadcast::Sender::new(4);
         let mut upcoming = sender.subscribe();
         for at in 0..10 {
-            sender.send(evidence(at)).expect("one reads");
+            sender.send(change(at)).expect("one reads");
         }
-        let missed = next(&mut upcoming).await.expect("an event").event;
-        assert_eq!(missed, Some(Event::Missed(6)));
-        let first = next(&mut upcoming).await.expect("an event");
-        assert_eq!(first, event_of(&evidence(6)));
+        let to_event = Event::ActiveInstance;
+        assert_eq!(next(&mut upcoming, to_event).await, Some(Event::Missed(6)));
         drop(sender);
-        for _ in 7..10 {
-            assert!(next(&mut upcoming).await.is_some());
+        for at in 6..10 {
+            assert_eq!(next(&mut upcoming, to_event).await, Some(to_event(change(at))));
         }
-        assert_eq!(next(&mut upcoming).await, None);
+        assert_eq!(next(&mut upcoming, to_event).await, None);
     }
 
     #[tokio::test]
     async fn the_stream_of_events_ends_when_the_node_stops() {
-        let sender = broadcast::Sender::new(4);
+        let members = broadcast::Sender::new(4);
+        let changes = broadcast::Sender::new(4);
+        let upcoming = Upcoming { evidence: members.subscribe(), changes: changes.subscribe() };
         let (shutdown, watch) = p2p_transport::shutdown::Shutdown::new();
-        let mut following = std::pin::pin!(follow_events(sender.subscribe(), watch));
-        sender.send(evidence(1)).expect("one reads");
-        assert_eq!(following.next().await, Some(event_of(&evidence(1))));
+        let mut following = std::pin::pin!(follow_events(upcoming, watch));
+        members.send(evidence(1)).expect("one reads");
+        changes.send(change(2)).expect("one reads");
+        assert_eq!(following.next().await, Some(response_of(event_of(&evidence(1)))));
+        assert_eq!(following.next().await, Some(response_of(Event::ActiveInstance(change(2)))));
         shutdown.advance(Phase::Draining);
         assert_eq!(following.next().await, None);
     }

@@ -16,7 +16,7 @@
 //! | `p2p.v1.JoinTokenService` | the bearer of a join token | `join_token` |
 //! | `p2p.v1.TunnelEndService` | nodes | `tunnel_end` |
 //! | `p2p.v1.UpstreamService` | nodes | `upstream` |
-//! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `evict` |
+//! | `p2p.v1.ClusterService` | nodes, admins; admins: Evict, Readmit | `cluster` `events` `active_log` `evict` |
 //! | `p2p.v1.RegistryService` | nodes, admins; tokens: GetDescriptors of what they may call; admins: RegisterService, RegisterUpstream, RegisterWithSettings, RegisterWithOptions, DeregisterService, SetServiceState, EndStreams, CheckDrain, ControlService, Lease; coordinators: ControlNodeService, NodeLease | `registry` `services` `permit` |
 //! | `p2p.v1.InsightService` | nodes, admins; admins: Tap, CountUnserved; nodes: CountNodeUnserved; coordinators: TapNode | `insight` |
 //! | `p2p.v1.RpcService` | nodes, admins | `call` `broadcast` `generic` |
@@ -29,6 +29,7 @@
 //! | `grpc.health.v1.Health` | anybody; nodes, admins: List | `health` |
 //! | `grpc.reflection.v1`, `v1alpha` | nodes, admins; tokens and workloads: what they may call | `reflection` |
 
+pub(crate) mod active_log;
 pub(crate) mod auth;
 mod broadcast;
 pub(crate) mod call;

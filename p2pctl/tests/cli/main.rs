@@ -4,6 +4,7 @@
 //! `p2p_testkit::rerun`.
 
 mod access;
+mod active;
 mod ca;
 mod certs;
 mod cluster;

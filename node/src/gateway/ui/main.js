@@ -135,9 +135,9 @@ function show(found, health, metrics, newest, told) {
   const or = ({ refusal }, name, drawn) => (refusal ? put($(name), el("p", {}, `Not shown: ${refusal}.`)) : drawn());
   or(metrics, "node", drawNode);
   or(newest, "events", () => {
-    const changes = events.filter(({ from, to }) => from !== to);
+    const changes = events.filter((event) => isOfActiveInstance(event) || event.from !== event.to);
     // A stop is announced twice: when it begins, and when it ends.
-    const isRepeated = (event, at) => changes.slice(at + 1).find((it) => it.node_id === event.node_id)?.to === "left" && event.to === "left";
+    const isRepeated = (event, at) => changes.slice(at + 1).find((it) => it.to && it.node_id === event.node_id)?.to === "left" && event.to === "left";
     put($("events"), ...changes.filter((event, at) => !isRepeated(event, at)).slice(0, CHANGES).map((event) => happened(event, true)));
   });
 }

@@ -1,4 +1,4 @@
-// What the answering node reports about itself: calls, limits, refusals, and events of members.
+// What the answering node reports about itself: calls, limits, refusals, and events.
 
 // Maximum number of pairs of caller and service listed.
 const CALLERS = 50;
@@ -70,6 +70,16 @@ function drawCallers(pairs) {
 
 const change = ({ from, to }) => [from !== to && from !== "unknown" ? [state(from), " → "] : [], state(to)].flat();
 
-const happened = (event, withName) =>
-  el("li", {}, el("p", {}, withName ? name(event) : undefined, ...change(event), ago(event.at)), el("p.dim", {}, event.reason));
+const isOfActiveInstance = (event) => event.kind === "active_instance";
+
+function activeReason({ service, node_id: node, instance, previous, reason }) {
+  const active = instance ? `${node}/${instance}` : node;
+  return previous ? `${service} moved from ${previous} to ${active}: ${reason}` : `${service} uses ${active}: ${reason}`;
+}
+
+function happened(event, withName) {
+  const states = isOfActiveInstance(event) ? [state("serving", "active")] : change(event);
+  const reason = isOfActiveInstance(event) ? activeReason(event) : event.reason;
+  return el("li", {}, el("p", {}, withName ? name(event) : undefined, ...states, ago(event.at)), el("p.dim", {}, reason));
+}
 

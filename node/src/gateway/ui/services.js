@@ -19,7 +19,9 @@ const isExpected = (node) => !node.evicted && (node.state !== "left" || node.abs
 const findingOf = (service) => stats?.findings.find((finding) => finding.subject === service);
 const isLost = (node) => node.state === "down" || (node.state === "left" && findingOf(node.node_id));
 const isDown = (row) => row?.problem === "down";
-const isServed = ({ instances }) => instances.some((instance) => instance.state === "serving");
+// An inactive instance is healthy, but gets no calls: its service has one active instance.
+const getsCalls = (instance) => instance.state === "serving" && !instance.inactive;
+const isServed = ({ instances }) => instances.some(getsCalls);
 const isCutOff = () => stats?.findings.some((finding) => finding.check === "cut_off");
 
 // What can be wrong with a service: [tone, words, test]. The first that applies decides both its row and the tile.
@@ -78,11 +80,15 @@ function allServices() {
 function instanceState(row) {
   const lasted = row.state_seconds === undefined ? "" : ` for ${span(row.state_seconds)}`;
   if (row.problem) return problem(row, row.problem + lasted);
+  if (row.inactive) return state("suspect", "inactive");
   const text = row.state.replace("_", " ") + lasted;
   if (!row.by || row.state === "excluded") return state(row.state, text);
   const isForgotten = row.state === "draining" && stats.findings.some((it) => it.check === "instance_drained" && it.subject === row.service);
   return state(isForgotten ? "suspect" : "left", text);
 }
+
+// The mark of a service's active instance; undefined for any other instance.
+const activeMark = (row) => row.active_since && el("span.state.serving", {}, "active for ", ago(row.active_since));
 
 function drawServices() {
   const services = filteredServices();
@@ -94,8 +100,8 @@ function drawServices() {
     const how = "p2pctl services register NAME --upstream URL";
     return put($("services"), el("caption", {}, "None yet. ", el("code", {}, how), " adds one."));
   }
-  const isWell = (row) => row.state === "serving" && !row.problem;
-  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? undefined : instanceState(row));
+  const isWell = (row) => getsCalls(row) && !row.problem;
+  const instance = (row) => el("span.provider", {}, row.name, isWell(row) ? activeMark(row) : instanceState(row));
   const serving = (it) => {
     const tone = troubleOf(it) ?? (stats ? "alive" : "unknown");
     return it.instances.length ? state(tone, `${it.instances.filter(isWell).length} of ${it.instances.length}`) : "–";
@@ -112,7 +118,7 @@ function drawServices() {
     [stats ? "Healthy" : "Serving", "", serving],
     ...figures(({ row }) => row),
     ["Instances", ".w2", ({ instances }) => [
-      ...instances.toSorted((a, b) => isWell(a) - isWell(b) || byName(a.name, b.name)).slice(0, INSTANCES).map(instance),
+      ...instances.toSorted((a, b) => !a.active_since - !b.active_since || isWell(a) - isWell(b) || byName(a.name, b.name)).slice(0, INSTANCES).map(instance),
       instances.length > INSTANCES ? `and ${count(instances.length - INSTANCES)} more` : undefined,
     ]],
   ], services);
@@ -173,9 +179,9 @@ function instancesOf(service) {
 
 function instanceCell(instance) {
   if (instance.name === NOWHERE) return el("span.dim", {}, "calls that reached no instance");
-  const isWell = instance.state === "serving" && !instance.problem;
+  const isWell = getsCalls(instance) && !instance.problem;
   const why = instance.problem ? el("span.dim", {}, ` ${instance.why}`) : undefined;
-  return [instance.name, el("p", {}, isWell ? state("serving") : instanceState(instance), why)];
+  return [instance.name, el("p", {}, isWell ? (activeMark(instance) ?? state("serving")) : instanceState(instance), why)];
 }
 
 // The name of a caller or a method, with what is wrong with its calls.
@@ -199,7 +205,7 @@ function drawService(service) {
   };
   const affected = affectedCallers();
   const hasProblem = (row) => Boolean(row.problem);
-  const isTroubled = (instance) => instance.name !== NOWHERE && (instance.state !== "serving" || Boolean(instance.problem));
+  const isTroubled = (instance) => instance.name !== NOWHERE && (!getsCalls(instance) || Boolean(instance.problem));
   const instances = instancesOf(service).sort((a, b) => isTroubled(b) - isTroubled(a));
   put($("detail"),
     el("form", { method: "dialog" }, el("h2", { id: "detail-title" }, service), el("button", { "aria-label": "Close" }, "✕")),

@@ -8,7 +8,7 @@ use crate::{
     diagnose::{
         cluster as findings,
         node::{
-            instances::{InstanceChecks, InstanceProblem, members_as_routed},
+            instances::{InstanceChecks, InstanceProblem, members_as_routed, one_active_services},
             ports,
             report::OwnReport,
         },
@@ -154,9 +154,12 @@ impl Statistics {
     fn evaluate(&self, gathered: Gathered, mut failed: BTreeMap<String, String>) -> Stats {
         let Gathered { mut table, admitted, mut reported } = gathered;
         // The instances are added again, now with their states, which may have changed during the round.
-        instance_rows(self.services.list()).for_each(|row| table.add(&row));
+        let published = self.services.list();
+        let one_active = one_active_instances(&published);
+        instance_rows(published).for_each(|row| table.add(&row));
         // The table is dropped before the members are listed, since each takes megabytes in a large cluster.
         let mut rows = table.into_report();
+        mark_active(&mut rows, &one_active);
         let nodes = members_as_routed(&self.local.gossip, &self.services.registry);
         let mut missing = BTreeMap::new();
         let mut running = BTreeSet::from([self.local.id.as_str()]);
@@ -179,6 +182,9 @@ impl Statistics {
                 Some(findings) => findings,
                 None => {
                     reported.extend(ports::findings(&self.local));
+                    let view = self.local.view();
+                    let services = one_active_services(&view, &self.services.registry);
+                    reported.extend(findings::of_one_active_services(&services, &nodes));
                     let policy = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
                     findings::of_cluster(&nodes, &rows, &admitted, &policy, reported, now)
                 }
@@ -230,6 +236,35 @@ fn instance_rows(published: Vec<ServiceInfo>) -> impl Iterator<Item = StatsRow> 
         };
         service.providers.iter().map(row).collect::<Vec<_>>()
     })
+}
+
+/// The active and the inactive instances, by service and name.
+type OneActiveInstances = BTreeMap<String, BTreeMap<String, ServiceProvider>>;
+
+fn one_active_instances(published: &[ServiceInfo]) -> OneActiveInstances {
+    let mut found = OneActiveInstances::new();
+    for service in published {
+        for provider in &service.providers {
+            if provider.inactive || provider.active_since.is_some() {
+                let instances = found.entry(service.name.clone()).or_default();
+                instances.insert(instance_name(provider), provider.clone());
+            }
+        }
+    }
+    found
+}
+
+/// Marks the rows with this node's own choice. The choices of other members do not add up.
+fn mark_active(rows: &mut [StatsRow], one_active: &OneActiveInstances) {
+    for row in rows {
+        if row.by == "instance"
+            && let Some(instances) = one_active.get(&row.service)
+            && let Some(provider) = instances.get(&row.name)
+        {
+            row.active_since = provider.active_since;
+            row.inactive = provider.inactive;
+        }
+    }
 }
 
 /// The other members that are running.

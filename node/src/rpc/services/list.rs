@@ -1,5 +1,6 @@
 //! The user services of the cluster, each with its providers and with this node's upstreams.
 
+use crate::rpc::active_log;
 use p2p_cluster::gossip::Gossip;
 use p2p_proto::v1::{
     CircuitState, ServiceInfo, ServiceInstance, ServiceProvider, ServiceRecord, ServiceState,
@@ -46,7 +47,38 @@ pub(super) fn list(registry: &Registry, gossip: &Gossip, upstreams: &Upstreams) 
         upstream.excluded = registry.is_excluded(here, name.as_str());
         entry(&mut services, name.as_str()).upstreams.push(upstream);
     }
+    for service in services.values_mut() {
+        if registry.has_one_active(&service.name) {
+            mark_active(service, registry);
+        }
+    }
     services.into_values().map(finish).collect()
+}
+
+/// Marks each serving instance of a service with `one_active` as active or as inactive.
+///
+/// An inactive instance keeps its state, since it is ready: `enable` and `deploy` wait for that.
+fn mark_active(service: &mut ServiceInfo, registry: &Registry) {
+    let active = registry.active_instance(&service.name);
+    for provider in &mut service.providers {
+        if provider.state() != ServiceState::Serving {
+            continue;
+        }
+        if let Some(active) = &active
+            && active.node.as_str() == provider.node_id
+            && active.instance == provider.instance
+        {
+            provider.active_since = Some(active_log::since(active));
+            continue;
+        }
+        provider.inactive = true;
+        if provider.node_id == registry.node().as_str()
+            && let Some(upstream) =
+                service.upstreams.iter_mut().find(|upstream| upstream.instance == provider.instance)
+        {
+            upstream.inactive = true;
+        }
+    }
 }
 
 fn entry<'a>(services: &'a mut BTreeMap<String, ServiceInfo>, name: &str) -> &'a mut ServiceInfo {

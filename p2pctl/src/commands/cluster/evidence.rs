@@ -11,13 +11,13 @@ pub(super) fn time(evidence: &Evidence) -> String {
     evidence.at.as_ref().map(|at| format!("{at}")).unwrap_or_default()
 }
 
-/// `alive -> suspect`, or only the state if it did not change; padded to `width`.
-pub(super) fn change(evidence: &Evidence, width: usize) -> Cell {
-    Cell::new(format!("{:<width$}", change_label(evidence)), tone(evidence.to()))
+/// `alive -> suspect`, or only the state if it did not change; in the colour of the new state.
+pub(super) fn change(evidence: &Evidence) -> Cell {
+    Cell::new(change_label(evidence), tone(evidence.to()))
 }
 
 /// `alive -> suspect`, or only the state if it did not change.
-pub(crate) fn change_label(evidence: &Evidence) -> String {
+pub(super) fn change_label(evidence: &Evidence) -> String {
     let from = evidence.from();
     let to = evidence.to();
     match from {

@@ -9,6 +9,7 @@ pub(crate) mod readmit;
 pub(crate) mod status;
 pub(crate) mod why;
 
+pub(crate) mod event;
 pub(crate) mod evidence;
 pub(crate) mod receipt;
 

@@ -93,7 +93,7 @@ fn text(explanation: &WhyResponse, output: &Output, now: i64) -> String {
         table.row(vec![
             time(evidence).into(),
             relative(evidence.at.as_ref(), now).into(),
-            change(evidence, 0),
+            change(evidence),
             evidence.reason.as_str().into(),
         ]);
     }

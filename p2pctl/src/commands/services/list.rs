@@ -18,6 +18,9 @@ use p2p_types::{Protocol, advice::declared_url, unix};
 /// The `kind` of the list in structured output.
 pub(super) const KIND: &str = "ServiceList";
 
+/// What is shown for a healthy instance that gets no calls, because it is not its service's active instance.
+pub(crate) const INACTIVE: &str = "inactive";
+
 /// How many methods of a service the table names.
 const NAMED_METHODS_MAX: usize = 3;
 
@@ -36,6 +39,9 @@ const NAMED_METHODS_MAX: usize = 3;
 /// instance's node. In these three states, an instance gets calls only if no healthy instance is available.
 ///
 /// "excluded" means that `providers` in the policy does not list the node, so the instance gets no calls.
+///
+/// For a service with `one_active`, the connected node sends all calls to the "active" instance. An "inactive"
+/// instance is healthy, but gets no calls. ACTIVE shows when the node chose the active instance.
 ///
 /// The brackets after a provider show the number of calls in flight and the recent latency.
 ///
@@ -132,6 +138,7 @@ enum Column {
     Problem,
     Protocol,
     Since,
+    Active,
 }
 
 impl Column {
@@ -150,6 +157,7 @@ impl Column {
             Self::Problem => "PROBLEM",
             Self::Protocol => "PROTOCOL",
             Self::Since => "SINCE",
+            Self::Active => "ACTIVE",
         }
     }
 }
@@ -174,6 +182,10 @@ fn columns(services: &[ServiceInfo], detail: Detail) -> Vec<Column> {
     }
     if services.iter().flat_map(|service| &service.upstreams).any(|upstream| upstream.since.is_some()) {
         columns.push(Column::Since);
+    }
+    let mut providers = services.iter().flat_map(|service| &service.providers);
+    if detail == Detail::Wide && providers.any(|provider| provider.active_since.is_some()) {
+        columns.push(Column::Active);
     }
     columns
 }
@@ -205,6 +217,7 @@ impl Row<'_> {
                 let instance = self.upstream.map_or("", |upstream| &upstream.instance);
                 with_instance(&self.service.name, instance).into()
             }
+            Column::State if self.is_inactive() => Cell::new(INACTIVE, Tone::Warn),
             Column::State => Cell::new(self.state().as_str(), tone(self.state())),
             Column::Providers => self.service_cell(providers),
             Column::Upstream => self.upstream_cell(declared_url),
@@ -216,6 +229,7 @@ impl Row<'_> {
             Column::Methods => self.service_cell(methods),
             Column::Problem => self.problems().join("; ").into(),
             Column::Protocol => self.service_cell(protocol),
+            Column::Active => self.service_cell(active_since),
             Column::Since => {
                 let since = self.upstream.and_then(|upstream| upstream.since.as_ref());
                 unix::relative(since, unix::unix_now()).into()
@@ -237,6 +251,18 @@ impl Row<'_> {
         match self.upstream {
             Some(upstream) if self.service.upstreams.len() > 1 => state_of(upstream),
             Some(_) | None => self.service.state(),
+        }
+    }
+
+    /// Whether what [`Self::state`] describes would serve, but has no active instance.
+    fn is_inactive(&self) -> bool {
+        let providers = &self.service.providers;
+        match self.upstream {
+            Some(upstream) if self.service.upstreams.len() > 1 => upstream.inactive,
+            Some(_) | None => {
+                providers.iter().any(|provider| provider.inactive)
+                    && providers.iter().all(|provider| provider.active_since.is_none())
+            }
         }
     }
 
@@ -296,18 +322,35 @@ pub(crate) fn provider_name(provider: &ServiceProvider) -> String {
     }
 }
 
-/// The names of the providers. A provider that is not serving has its state appended.
+/// The names of the providers. A provider that does not simply serve has its state appended.
 fn providers(service: &ServiceInfo) -> String {
     let entries = service.providers.iter().map(|provider| {
-        let state = provider.state();
-        let serving = state == ServiceState::Serving;
-        if serving {
-            provider_name(provider)
+        let name = provider_name(provider);
+        if provider.state() != ServiceState::Serving {
+            format!("{name}({})", provider.state().as_str())
+        } else if provider.inactive {
+            format!("{name}({INACTIVE})")
+        } else if provider.active_since.is_some() {
+            format!("{name}(active)")
         } else {
-            format!("{}({})", provider_name(provider), state.as_str())
+            name
         }
     });
     entries.collect::<Vec<_>>().join(",")
+}
+
+/// The active instance, and when the connected node chose it; empty if the service has none.
+fn active_since(service: &ServiceInfo) -> String {
+    for provider in &service.providers {
+        if let Some(since) = &provider.active_since {
+            return format!(
+                "{} since {}",
+                provider_name(provider),
+                unix::relative(Some(since), unix::unix_now())
+            );
+        }
+    }
+    String::new()
 }
 
 /// The connected node's circuits for the other providers.
@@ -315,6 +358,7 @@ fn circuits(service: &ServiceInfo) -> String {
     let entries = service.providers.iter().filter_map(|provider| {
         let circuit = match provider.circuit() {
             CircuitState::Unspecified => return None,
+            _ if provider.inactive => INACTIVE.to_owned(),
             _ if !provider.condition.is_empty() => provider.condition.clone(),
             // The connected node's circuit is closed, so it is the provider's own node that has ejected the instance.
             CircuitState::Closed if !provider.ejection.is_empty() => "ejected there".to_owned(),
@@ -471,6 +515,32 @@ shop.Stock   not_serving  -                      http://127.0.0.1:50052  0
             serde_json::json!({"node_id": "w3", "state": "serving", "circuit": "open",
                 "circuit_open_seconds": 12, "in_flight": 3, "latency_ms": 1.25, "labels": {}})
         );
+    }
+
+    #[test]
+    fn only_the_active_instance_looks_as_if_it_got_calls() {
+        let inactive = |node: &str| ServiceProvider {
+            node_id: node.into(),
+            state: ServiceState::Serving.into(),
+            circuit: CircuitState::Closed.into(),
+            inactive: true,
+            ..ServiceProvider::default()
+        };
+        let since = p2p_proto::Timestamp { seconds: unix::unix_now() - 7200, nanos: 0 };
+        let active = ServiceProvider { inactive: false, active_since: Some(since), ..inactive("w2") };
+        let wide = |providers| {
+            let state = ServiceState::Serving.into();
+            let service = ServiceInfo { name: "db".into(), state, providers, ..ServiceInfo::default() };
+            table(&[service], Detail::Wide).render(false)
+        };
+        let text = wide(vec![inactive("w1"), active]);
+        for expected in
+            ["serving  w1(inactive),w2(active)", "w1 inactive (0), w2 closed (0)", "w2 since 2h ago"]
+        {
+            assert!(text.contains(expected), "{text}");
+        }
+        let text = wide(vec![inactive("w1"), inactive("w2")]);
+        assert!(text.contains("inactive  w1(inactive),w2(inactive)"), "{text}");
     }
 
     #[test]

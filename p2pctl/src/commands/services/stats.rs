@@ -11,7 +11,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use p2p_proto::v1::{Stats, StatsRow};
-use p2p_types::ServiceName;
+use p2p_types::{ServiceName, unix};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -135,10 +135,23 @@ fn statuses(row: &StatsRow) -> String {
     shares.take(3).collect::<Vec<_>>().join(", ")
 }
 
+/// For a serving instance of a service with `one_active`: for how long it has been active, or that it is not.
+pub(crate) fn active_role(row: &StatsRow) -> Option<String> {
+    if row.inactive {
+        return Some(super::list::INACTIVE.to_owned());
+    }
+    let since = row.active_since.as_ref()?;
+    let seconds = u64::try_from(unix::unix_now() - since.seconds).unwrap_or(0);
+    Some(format!("active for {}", unix::short(seconds)))
+}
+
 /// The state of an instance, with its duration unless it serves.
 fn state(row: &StatsRow) -> String {
+    if let Some(role) = active_role(row) {
+        return role;
+    }
     match row.state_seconds {
-        Some(seconds) => format!("{} for {}", row.state, p2p_types::unix::short(seconds)),
+        Some(seconds) => format!("{} for {}", row.state, unix::short(seconds)),
         None => row.state.clone(),
     }
 }
@@ -153,7 +166,7 @@ fn table(rows: &[StatsRow], group_title: Option<&'static str>) -> Table {
         titles.push("BYTES");
     }
     titles.extend(["PROBLEM", "STATUSES"]);
-    let has_states = rows.iter().any(|row| row.state_seconds.is_some());
+    let has_states = rows.iter().any(|row| row.state_seconds.is_some() || active_role(row).is_some());
     if has_states {
         titles.push("STATE");
     }

@@ -1,10 +1,10 @@
 //! The known state of the cluster, built from updates. Does no I/O.
 
 use super::history::{History, Rates};
-use crate::commands::services::stats;
+use crate::commands::{cluster::event::ClusterEvent, services::stats};
 use p2p_proto::v1::{
-    ClusterStatus, Evidence, GetMetricsResponse, MemberState, NodeInfo, ServiceInfo, ServiceProvider,
-    ServiceState, Stats, StatsRow,
+    ActiveInstanceChange, ClusterStatus, Evidence, GetMetricsResponse, MemberState, NodeInfo, ServiceInfo,
+    ServiceProvider, ServiceState, Stats, StatsRow,
 };
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -31,6 +31,8 @@ pub(super) enum Update {
     EventsRestarted,
     /// An event about a member.
     Event(Evidence),
+    /// A change of a service's active instance.
+    Active(ActiveInstanceChange),
     /// The number of events missed.
     Missed(u64),
     /// Why a query fails; `None` once the query works again.
@@ -46,7 +48,7 @@ pub(super) enum Query {
     Stats,
     /// The metrics of all nodes.
     Nodes,
-    /// The stream of events about members.
+    /// The stream of events.
     Events,
 }
 
@@ -67,7 +69,7 @@ pub(super) struct EventRow {
 
 #[derive(Debug)]
 pub(super) enum EventKind {
-    Evidence(Evidence),
+    Observed(ClusterEvent),
     Missed(u64),
 }
 
@@ -137,7 +139,8 @@ impl Model {
                 }
             }
             Update::EventsRestarted => self.events.clear(),
-            Update::Event(evidence) => self.add_event(EventKind::Evidence(evidence)),
+            Update::Event(evidence) => self.add_event(EventKind::Observed(ClusterEvent::Member(evidence))),
+            Update::Active(change) => self.add_event(EventKind::Observed(ClusterEvent::Active(change))),
             Update::Missed(missed) => self.add_event(EventKind::Missed(missed)),
             Update::QueryError(query, Some(error)) => {
                 self.query_errors.insert(query, error);

@@ -8,11 +8,12 @@ use super::{
     view::View,
 };
 use crate::{
+    commands::cluster::event::ClusterEvent,
     error::{Exit, Outcome},
     output::{Output, progress::with_progress},
     session::Session,
 };
-use p2p_proto::v1::{Evidence, NodeInfo, ServiceInfo, Stats};
+use p2p_proto::v1::{NodeInfo, ServiceInfo, Stats};
 use ratatui::{buffer::Buffer, layout::Rect};
 use serde::Serialize;
 use std::time::Duration;
@@ -34,7 +35,7 @@ struct Snapshot<'a> {
     nodes: Vec<NodeFigures<'a>>,
     services: Vec<&'a ServiceInfo>,
     stats: Option<&'a Stats>,
-    events: Vec<&'a Evidence>,
+    events: Vec<&'a ClusterEvent>,
 }
 
 /// A node and its metrics. Metrics that the node did not report are null.
@@ -131,7 +132,7 @@ fn text(model: &Model, view: &mut View, context: &FrameContext, width: u16) -> S
 fn snapshot<'a>(model: &'a Model, view: &View) -> Snapshot<'a> {
     let nodes = rows::nodes(model, view.sort, view.reversed, &view.filter);
     let events = rows::events(model, &view.filter).into_iter().filter_map(|event| match &event.kind {
-        EventKind::Evidence(evidence) => Some(evidence),
+        EventKind::Observed(event) => Some(event),
         EventKind::Missed(_) => None,
     });
     Snapshot {

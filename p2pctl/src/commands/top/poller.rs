@@ -168,6 +168,7 @@ fn ticks(period: Duration) -> tokio::time::Interval {
 fn event_update(event: Event) -> Update {
     match event {
         Event::Evidence(evidence) => Update::Event(evidence),
+        Event::ActiveInstance(change) => Update::Active(change),
         Event::Missed(missed) => Update::Missed(missed),
     }
 }

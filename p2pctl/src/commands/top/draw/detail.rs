@@ -11,7 +11,10 @@ use super::{
     nodes, put, services,
 };
 use crate::{
-    commands::{cluster::nodes::tone, services::list},
+    commands::{
+        cluster::nodes::tone,
+        services::{list, stats},
+    },
     output::NOTHING,
 };
 use p2p_proto::v1::{GetMetricsResponse, NodeInfo, ServiceInfo, StatsRow};
@@ -124,7 +127,7 @@ impl Page<'_> {
 
     fn events(&mut self, node: &str, model: &Model) {
         let of_node = model.events().filter(|event| match &event.kind {
-            EventKind::Evidence(evidence) => evidence.node_id == node,
+            EventKind::Observed(event) => event.node_id() == node,
             EventKind::Missed(_) => false,
         });
         let columns = events::columns(self.area.width, "EVENTS".to_owned());
@@ -172,10 +175,13 @@ impl Page<'_> {
     }
 }
 
-/// The problem of `row`, or else its state unless that is "serving".
+/// The problem of `row`, or else whether it is active, or else its state unless that is "serving".
 fn problem_cell(row: &StatsRow) -> Cell {
     if !row.problem.is_empty() {
         return Cell::new(format!("{}: {}", row.problem, row.why), Tone::Bad);
+    }
+    if let Some(role) = stats::active_role(row) {
+        return Cell::new(role, if row.inactive { Tone::Warn } else { Tone::Plain });
     }
     let state = if row.state == "serving" { String::new() } else { row.state.clone() };
     Cell::new(state, Tone::Warn)

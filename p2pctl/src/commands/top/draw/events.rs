@@ -1,4 +1,4 @@
-//! The list of events about members.
+//! The list of events.
 
 use super::{
     super::{
@@ -10,7 +10,6 @@ use super::{
     grid::{Cell, Column, GAP, grid},
     title,
 };
-use crate::commands::cluster::{evidence::change_label, nodes::tone};
 use p2p_types::unix;
 use ratatui::buffer::Buffer;
 
@@ -49,11 +48,11 @@ pub(super) fn columns(width: u16, title: String) -> [Column; 4] {
 
 pub(super) fn cells(event: &EventRow, now: i64) -> Vec<Cell> {
     match &event.kind {
-        EventKind::Evidence(evidence) => vec![
-            Cell::plain(unix::relative(evidence.at.as_ref(), now)),
-            Cell::plain(evidence.node_id.as_str()),
-            Cell::new(change_label(evidence), tone(evidence.to())),
-            Cell::plain(evidence.reason.as_str()),
+        EventKind::Observed(event) => vec![
+            Cell::plain(unix::relative(event.at(), now)),
+            Cell::plain(event.node_id()),
+            Cell::new(event.label(), event.tone()),
+            Cell::plain(event.reason()),
         ],
         EventKind::Missed(missed) => vec![
             Cell::plain(""),

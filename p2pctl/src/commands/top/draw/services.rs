@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     commands::services::{
-        list::{provider_name, tone},
+        list::{INACTIVE, provider_name, tone},
         stats,
     },
     output::{NOTHING, units},
@@ -107,8 +107,11 @@ pub(super) fn draw(
 /// How many of the providers are serving.
 fn serving(service: &ServiceInfo) -> Cell {
     let all = service.providers.len();
-    let serving =
-        service.providers.iter().filter(|provider| provider.state() == ServiceState::Serving).count();
+    let serving = service
+        .providers
+        .iter()
+        .filter(|provider| provider.state() == ServiceState::Serving && !provider.inactive)
+        .count();
     Cell::new(format!("{serving}/{all}"), if serving < all { Tone::Warn } else { Tone::Plain })
 }
 
@@ -126,6 +129,7 @@ fn providers(service: &ServiceInfo, model: &Model) -> String {
         let row = problem_rows.find(|row| row.service == service.name && row.name == name);
         match row.map(|row| row.problem.as_str()).or(unavailability(provider)) {
             Some(problem) => with_problem.push(format!("{name}({problem})")),
+            None if provider.active_since.is_some() => without_problem.push(format!("{name}(active)")),
             None => without_problem.push(name),
         }
     }
@@ -135,6 +139,9 @@ fn providers(service: &ServiceInfo, model: &Model) -> String {
 
 /// Why `provider` gets no calls, judged by its state and by the connected node's circuit for it.
 fn unavailability(provider: &ServiceProvider) -> Option<&'static str> {
+    if provider.inactive {
+        return Some(INACTIVE);
+    }
     match (provider.state(), provider.circuit()) {
         (ServiceState::Serving, CircuitState::Open) => Some("ejected"),
         (ServiceState::Serving, CircuitState::HalfOpen) => Some("half-open"),

@@ -144,10 +144,10 @@ pub(super) fn services<'a>(model: &'a Model, filter: &str) -> Vec<&'a ServiceInf
 pub(super) fn events<'a>(model: &'a Model, filter: &str) -> Vec<&'a EventRow> {
     let filter = filter.to_lowercase();
     let is_match = |event: &&EventRow| match &event.kind {
-        EventKind::Evidence(evidence) => {
-            contains(&evidence.node_id, &filter)
-                || evidence.to().as_str().contains(&filter)
-                || contains(&evidence.reason, &filter)
+        EventKind::Observed(event) => {
+            contains(event.node_id(), &filter)
+                || event.state().contains(&filter)
+                || contains(&event.reason(), &filter)
         }
         EventKind::Missed(_) => true,
     };

@@ -209,7 +209,7 @@ impl View {
             Pane::Nodes => keys.into_iter().nth(index).map(Detail::Node),
             Pane::Services => keys.into_iter().nth(index).map(Detail::Service),
             Pane::Events => match &rows::events(model, &self.filter).get(index)?.kind {
-                EventKind::Evidence(evidence) => Some(Detail::Node(evidence.node_id.clone())),
+                EventKind::Observed(event) => Some(Detail::Node(event.node_id().to_owned())),
                 EventKind::Missed(_) => None,
             },
         }
