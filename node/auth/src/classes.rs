@@ -110,6 +110,7 @@ const TABLE: &[(&str, Access)] = &[
     // The handler admits coordinators only.
     ("p2p.v1.InsightService/TapNode", Access::Node),
     ("p2p.v1.JoinTokenService/CheckJoinToken", Access::Public),
+    ("p2p.v1.LinkService/LocateHolder", Access::Node),
     ("p2p.v1.LinkService/PingConnections", Access::Node),
     ("p2p.v1.PeerService/Calls", Access::Node),
     ("p2p.v1.PeerService/ClientCalls", Access::Proven),

@@ -6,10 +6,12 @@
 //! |---|---|
 //! | [`gossip`] | the task that drives the protocol of `p2p-gossip` |
 //! | [`enrol`] | joining, renewal of certificates, rotation of the root |
+//! | [`holder`] | whether another process holds this node's name at its start |
 //! | `policy` | the cluster's policy: storing it, accepting a new one, and enforcing it at this node |
 //! | `seed` | resolving the name of a seed |
 
 pub mod enrol;
 pub mod gossip;
+pub mod holder;
 pub mod policy;
 mod seed;

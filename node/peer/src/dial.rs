@@ -9,6 +9,7 @@
 use super::{
     class::Traffic,
     reauth::{self, Validity},
+    relay::{self, Tunnel},
     stream::DialledStream,
 };
 use http::uri;
@@ -281,9 +282,30 @@ pub async fn dial(
 ) -> Result<PeerConnection, DialError> {
     let tcp = connect(address).await?;
     let dialled = warn_if_stalled(address, handshake(Purpose::Calls, address, tcp, config, live)).await?;
-    let end = Duration::from_secs(dialled.expires.as_secs()).saturating_add(reauth::LAST_CALLS);
-    dialled.close_at(schedule::sleep_until(UnixTime::since_unix_epoch(end)));
+    close_after_expiry(&dialled);
     Ok(dialled)
+}
+
+/// [`dial`] for the member `node`, through a tunnel of the relay at the other end of `leg`.
+pub async fn dial_through(
+    leg: PeerConnection,
+    node: &NodeId,
+    config: Arc<rustls::ClientConfig>,
+    live: &LiveConnections,
+) -> Result<PeerConnection, DialError> {
+    let address = leg.address;
+    let via = leg.node.clone();
+    let Tunnel(tunnel) = relay::open_to(leg, node)
+        .await
+        .map_err(|status| DialError::Network { address, error: io::Error::other(status) })?;
+    let dialled = handshake(Purpose::Calls, address, tunnel, config, live).await?;
+    close_after_expiry(&dialled);
+    Ok(dialled.expect_node(node)?.with_relay(via))
+}
+
+fn close_after_expiry(connection: &PeerConnection) {
+    let end = Duration::from_secs(connection.expires.as_secs()).saturating_add(reauth::LAST_CALLS);
+    connection.close_at(schedule::sleep_until(UnixTime::since_unix_epoch(end)));
 }
 
 /// Whether TCP connects to `address`, and the handshake on that very connection gets no response.

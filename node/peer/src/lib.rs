@@ -52,7 +52,7 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use dial::{DialError, PeerConnection, dial, stalls};
+pub use dial::{DialError, PeerConnection, dial, dial_through, stalls};
 pub use dialler::{BackgroundDial, CONNECTED_TIMEOUT};
 pub use pool::PeerPool;
 pub use stream::{CallTransport, PeerStream, Streams};

@@ -2,7 +2,8 @@
 //! directory's lock.
 //!
 //! An *ephemeral* node has joined with a token for a name pattern, and nobody misses it once it has stopped. A *permanent* node
-//! is expected back until it *retires*, which `p2pctl leave` requests.
+//! is expected back until it *retires*, which `p2pctl leave` requests. A *copy* has found another process with its
+//! name, and does not start.
 //!
 //! One mark lies beside a CA's key instead, and says that the CA was restored from a backup.
 
@@ -20,6 +21,8 @@ const JOINED: [(&str, Option<bool>); 3] =
 const PERMANENT: &str = "joined_permanent";
 /// The mark that makes the node retire at its next stop.
 const RETIRE: &str = "retire";
+/// The mark that keeps a copy of a host from starting.
+const COPY: &str = "copy_of_another_host";
 /// The extension that the mark of a restored CA adds to the name of the key's file.
 const RESTORED: &str = "restored";
 
@@ -38,12 +41,14 @@ pub fn has_joined_as_permanent(directory: &Path) -> bool {
     directory.join(PERMANENT).exists()
 }
 
-/// Durably sets what [`is_ephemeral`] returns. Returns the path of the created mark.
+/// Durably records a join: sets what [`is_ephemeral`] returns, and removes the mark of a copy, since the host gets a key of its
+/// own. Returns the path of the created mark.
 ///
 /// # Errors
 ///
 /// The directory cannot be written.
 pub fn set_ephemeral(directory: &Path, is_ephemeral: Option<bool>) -> io::Result<Option<PathBuf>> {
+    remove(&copy_mark(directory))?;
     let mut created = None;
     for (name, value) in JOINED {
         let path = directory.join(name);
@@ -55,6 +60,21 @@ pub fn set_ephemeral(directory: &Path, is_ephemeral: Option<bool>) -> io::Result
     }
     File::open(directory)?.sync_all()?;
     Ok(created)
+}
+
+/// The file that marks the host as a copy of another. An operator may delete it.
+pub fn copy_mark(directory: &Path) -> PathBuf {
+    directory.join(COPY)
+}
+
+/// Durably creates the [`copy_mark`].
+///
+/// # Errors
+///
+/// The directory cannot be written, or has the mark already.
+pub fn set_copy(directory: &Path) -> io::Result<()> {
+    create(&copy_mark(directory))?;
+    File::open(directory)?.sync_all()
 }
 
 /// Requests that the node retires at its next stop.

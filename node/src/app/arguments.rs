@@ -25,7 +25,7 @@ use std::path::PathBuf;
         P2PNODE_LOG_LEVEL=debug p2p-node --config config/worker.yaml\n  \
         p2p-node --config config/worker.yaml --join @join-token\n  \
         p2p-node --config config/worker.yaml --check\n\n\
-        Exit codes: 0 stopped by a signal, 1 failure, 2 usage, 78 invalid configuration"
+        Exit codes: 0 stopped by a signal, 1 failure, 2 usage, 78 invalid configuration or copied host"
 )]
 pub struct Arguments {
     /// The YAML configuration file

@@ -1,6 +1,7 @@
 //! Start-up, in order.
 
 use super::{
+    certificate,
     error::StartError,
     node::Node,
     start::{self, Ports, StartingNode},
@@ -124,19 +125,25 @@ impl NodeBuilder {
         // program has chosen its runtime.
         let is_daemon = reload_source.is_some() && services.is_empty();
 
-        // 1. Read the state, open the ports, and load or obtain the certificate. The ports come first, because a coordinator
+        // 1. Read the state, bind the ports, and load or obtain the certificate. The ports come first, because a coordinator
         //    dials back at a join. The state is claimed once the certificate has proved the node's name.
         let (prepared, mut state) = start::open_state(&config, join.is_some(), accept_state_loss).await?;
-        let ports = Ports::bind(&config, is_daemon).await?;
+        let will_join = certificate::will_join(&config, join.is_some());
+        let ports = Ports::bind(&config, is_daemon, will_join).await?;
         let starting =
             StartingNode::identify(config, join, &ports, &mut state.tokens, state.anchors, &state.writes)
                 .await?;
         let gossip_file = starting.claim_state(state.directory).await?;
-        is_visible.store(true, Ordering::Relaxed);
 
         // 2. Build the parts. A worker of a cluster cannot tell yet which services exist, so `restore` makes it refuse unknown
-        //    services with UNAVAILABLE instead of UNIMPLEMENTED until it has met another node.
+        //    services with UNAVAILABLE instead of UNIMPLEMENTED until it has met another node. A copy of a running host stops
+        //    before its gossip starts.
         let data_plane = starting.build_data_plane(&ports, &state.known_signers, state.records).await;
+        let become_visible = || {
+            ports.port.open()?;
+            is_visible.store(true, Ordering::Relaxed);
+            Ok(())
+        };
         let membership = starting
             .start_gossip(
                 &data_plane,
@@ -144,8 +151,9 @@ impl NodeBuilder {
                 state.revocation_writer,
                 state.stored_revocations,
                 state.policy,
+                become_visible,
             )
-            .await;
+            .await?;
         state
             .known_services
             .restore(&data_plane.registry, membership.has_cluster() && !starting.is_coordinator());

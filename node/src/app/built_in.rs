@@ -116,7 +116,7 @@ fn between_nodes(
         .max_decoding_message_size(upstream::REQUEST_MAX);
     let queue = QueueServiceServer::new(Tickets { router: parts.router.clone() })
         .max_decoding_message_size(queue::REQUEST_MAX);
-    let links = LinkServiceServer::new(Links { local: parts.local.clone(), pool: pool.clone() })
+    let links = LinkServiceServer::new(Links { local: local.clone(), pool: pool.clone() })
         .max_decoding_message_size(link::REQUEST_MAX);
     let tunnel_end = TunnelEndServiceServer::new(TunnelEnd::new(in_flight, pool.clone()));
     Ok(vec![

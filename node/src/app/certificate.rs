@@ -10,7 +10,12 @@ use p2p_identity::{
 use p2p_types::Role;
 use std::net::SocketAddr;
 
-/// Loads the node's identity; if there is none, creates it or joins first. `listening` must already be bound, because the
+/// Whether this start joins the cluster. `has_token`: whether the command line has a join token.
+pub(super) fn will_join(config: &Config, has_token: bool) -> bool {
+    (has_token || config.join_token_file.is_some()) && !IdentityFiles::of(config).cert.exists()
+}
+
+/// Loads the node's identity; if there is none, creates it or joins first. `listening` must be open for a join, because the
 /// coordinator checks whether it can reach this node.
 pub(super) async fn obtain(
     config: &Config,

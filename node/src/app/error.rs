@@ -28,6 +28,19 @@ pub enum StartError {
         /// The node's id.
         node: NodeId,
     },
+    /// Another process holds the node's name, or did at an earlier start.
+    #[error(
+        "this host is a copy: it has found {node} running elsewhere, and stays out of the cluster. To make it a node of its \
+         own, run `p2pctl leave --purge` here, and join it under another name. To let it replace the original, stop the \
+         original for good, delete {}, and start this node again",
+        mark.display()
+    )]
+    CopiedHost {
+        /// The node's id.
+        node: NodeId,
+        /// The file that keeps the node from starting.
+        mark: PathBuf,
+    },
     /// The certificates.
     #[error(transparent)]
     Identity(#[from] IdentityError),

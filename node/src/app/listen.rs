@@ -6,16 +6,47 @@ use p2p_config::{Config, hardening};
 use p2p_identity::IdentityStore;
 use p2p_types::{ClusterId, Principal, Role, SpiffeId};
 use std::{io, net::SocketAddr, path::Path, sync::Arc};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
-pub(super) async fn listen(address: SocketAddr) -> Result<TcpListener, StartError> {
-    TcpListener::bind(address).await.map_err(|error| {
-        if error.kind() == io::ErrorKind::AddrInUse {
-            StartError::PortInUse { address }
-        } else {
-            StartError::Listen { address, error }
-        }
-    })
+/// The connections that may wait to be accepted: the default of the standard library.
+const BACKLOG: u16 = 128;
+
+/// The node's port. It refuses connections until it is opened, so that nobody waits for a node that may not start.
+pub(super) struct Port {
+    socket: TcpSocket,
+    pub(super) address: SocketAddr,
+}
+
+impl Port {
+    pub(super) fn bind(address: SocketAddr) -> Result<Self, StartError> {
+        Self::try_bind(address).map_err(|error| port_error(address, error))
+    }
+
+    fn try_bind(address: SocketAddr) -> io::Result<Self> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Self { address: socket.local_addr()?, socket })
+    }
+
+    /// Lets connections wait in the backlog. It may be called again.
+    pub(super) fn open(&self) -> Result<(), StartError> {
+        rustix::net::listen(&self.socket, BACKLOG.into())
+            .map_err(|error| port_error(self.address, error.into()))
+    }
+
+    pub(super) fn into_listener(self) -> Result<TcpListener, StartError> {
+        let Self { socket, address } = self;
+        socket.listen(BACKLOG.into()).map_err(|error| port_error(address, error))
+    }
+}
+
+fn port_error(address: SocketAddr, error: io::Error) -> StartError {
+    if error.kind() == io::ErrorKind::AddrInUse {
+        StartError::PortInUse { address }
+    } else {
+        StartError::Listen { address, error }
+    }
 }
 
 pub(super) fn listen_locally(path: &Path) -> Result<LocalSocket, StartError> {

@@ -9,6 +9,7 @@
 //! | `state` | the state on disk at start |
 //! | `listen` | the port and the local socket, and their security |
 //! | `certificate` | the node's certificate at start: loaded, created or obtained by joining |
+//! | `copy` | keeping a copy of a host out of the cluster |
 //! | `publish` | the node's own records, and the certificates in them |
 //! | `address` | how other nodes reach this one, kept up to date |
 //! | `source` | the network facts from which the upstreams choose their source address |
@@ -29,6 +30,7 @@ mod buffers;
 mod builder;
 mod built_in;
 mod certificate;
+mod copy;
 mod error;
 mod host;
 mod listen;

@@ -18,7 +18,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
 };
 
-/// Exit code for an invalid configuration (`EX_CONFIG` of sysexits.h).
+/// Exit code for an invalid configuration, or a copy of a host (`EX_CONFIG` of sysexits.h). systemd does not restart the node.
 pub const EXIT_CONFIG: u8 = 78;
 /// Exit code for any other failure.
 pub(crate) const EXIT_FAILURE: u8 = 1;
@@ -101,7 +101,8 @@ fn run(file: ConfigFile, add: AddServices<'_>, is_started: &mut bool) -> ExitCod
             } else {
                 print_error(&format!("the node stops: {error}"));
             }
-            ExitCode::from(EXIT_FAILURE)
+            let is_copy = matches!(error, StartError::CopiedHost { .. });
+            ExitCode::from(if is_copy { EXIT_CONFIG } else { EXIT_FAILURE })
         }
     }
 }

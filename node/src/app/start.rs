@@ -3,7 +3,7 @@
 use super::{
     built_in, certificate, copy,
     error::StartError,
-    listen::{Port, listen_locally, port_error, security},
+    listen::{Port, listen_locally, security},
     listeners::AllListeners,
     node::{Node, NodeHandles},
     parts::Parts,
@@ -60,10 +60,7 @@ use std::{
     collections::BTreeSet,
     io,
     net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Instant, SystemTime},
 };
 use tokio::{sync::watch, task::JoinHandle};
@@ -101,7 +98,7 @@ pub(super) async fn open_state(
 
 /// The node's sockets, and the threads that will serve them.
 pub(super) struct Ports {
-    port: Port,
+    pub(super) port: Port,
     listening: SocketAddr,
     local: Option<LocalSocket>,
     threads: CallThreads,
@@ -111,14 +108,14 @@ pub(super) struct Ports {
 
 impl Ports {
     /// Binds the port, opens the local socket, and starts the call threads. This step comes before the certificate: the port
-    /// determines the address to advertise. Only a node that `will_join` listens at once, because a coordinator dials back.
+    /// determines the address to advertise. A coordinator dials it at a join, so it is then opened at once.
     pub(super) async fn bind(config: &Config, is_daemon: bool, will_join: bool) -> Result<Self, StartError> {
         let address = SocketAddr::new(config.bind_address, config.port);
-        let mut port = Port::bind(address).map_err(|error| port_error(address, error))?;
+        let port = Port::bind(address)?;
         if will_join {
-            port = Port::Listening(port.listen().map_err(|error| port_error(address, error))?);
+            port.open()?;
         }
-        let listening = port.address().map_err(|error| port_error(address, error))?;
+        let listening = port.address;
         let local = config.listen_socket.as_deref().map(listen_locally).transpose()?;
         let default_threads = if is_daemon { CallThreads::default_count() } else { 0 };
         let (shutdown, watch) = Shutdown::new();
@@ -290,7 +287,7 @@ impl StartingNode {
         DataPlane { router: Arc::new(router), registry, auth, insight, tracer }
     }
 
-    /// Starts gossip unless another process holds the node's name, and enforces the stored policy. Sets `is_visible` just before
+    /// Starts gossip unless another process holds the node's name, and enforces the stored policy. Calls `become_visible` just before
     /// other nodes can hear of this one.
     pub(super) async fn start_gossip(
         &self,
@@ -299,7 +296,7 @@ impl StartingNode {
         writer: RevocationWriter,
         stored_revocations: StoredRevocations,
         policy: PolicyFile,
-        is_visible: &AtomicBool,
+        become_visible: impl FnOnce() -> Result<(), StartError>,
     ) -> Result<Membership, StartError> {
         let Self { config, identity, metrics, .. } = self;
         let file = Arc::new(file);
@@ -351,7 +348,7 @@ impl StartingNode {
         if !self.is_standalone && !self.has_joined {
             copy::check_name_is_free(config, identity, self.seeds(), &file.members()).await?;
         }
-        is_visible.store(true, Ordering::Relaxed);
+        become_visible()?;
         let task = tokio::spawn(task);
         let enforcer =
             Box::new(PolicyEnforcer { registry: data_plane.registry.clone(), auth: data_plane.auth.clone() });
@@ -513,7 +510,7 @@ impl StartingNode {
         taken_ports: TakenPorts,
     ) -> Result<(Node, BoundListeners), StartError> {
         let Self { config, identity, anchors, metrics, .. } = self;
-        let listener = ports.port.listen().map_err(|error| port_error(self.listening, error))?;
+        let listener = ports.port.into_listener()?;
         // 1. Build the server, the publisher of this node's records, and the handles that a reload needs.
         let server = Server::new(
             ports.threads,

@@ -9,6 +9,7 @@ mod client;
 mod cluster;
 mod compression;
 mod coordinators;
+mod copies;
 mod crash;
 mod damage;
 mod disk;

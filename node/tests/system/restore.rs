@@ -114,11 +114,18 @@ async fn a_copy_elsewhere_is_refused_and_reported_although_the_original_is_silen
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_running_outbound_only_worker_is_refused_by_every_coordinator() {
     let cluster = Renewed::start(true).await;
-    let copy = TestNode::start(Binary::Node, cluster.snapshot).await;
+    let copy = cluster.original.start_duplicate(Binary::Node, cluster.snapshot).await;
     for coordinator in &cluster.coordinators {
         awaits_findings(&cluster.certificates.client(coordinator, "admin").await, &["w"]).await;
     }
     assert!(!copy.log().contains("certificate renewed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_stays_out_although_its_original_has_renewed_since() {
+    let cluster = Renewed::start(false).await;
+    let outcome = TestNode::run(&cluster.snapshot).await;
+    assert_eq!(outcome.code, Some(78), "{}", outcome.log);
 }
 
 #[tokio::test(flavor = "multi_thread")]

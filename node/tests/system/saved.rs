@@ -75,7 +75,7 @@ async fn the_original_serves_again_soon_after_its_clone_stops() {
     let admin = certificates.client(&c1, "admin").await;
     let mut first = TestNode::start(Binary::Greeter, config()).await;
     admin.awaits_provider("demo.v1.Greeter/SayHello", "g1").await;
-    let mut second = TestNode::start(Binary::Greeter, config()).await;
+    let mut second = first.start_duplicate(Binary::Greeter, config()).await;
     first.logs("another live node holds this node's id").await;
     let address = async || {
         let members = admin.members().await.unwrap();

@@ -58,4 +58,4 @@ pub use metrics::GossipCost;
 pub use receipt::Receipt;
 pub use setup::{GossipSetup, RevocationSetup};
 pub use stream::Accepted;
-pub use task::spawn;
+pub use task::build;

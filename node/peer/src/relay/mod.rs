@@ -33,8 +33,8 @@ pub use forward::{TUNNEL_ID, TUNNEL_TCP, TUNNEL_TO};
 #[cfg(test)]
 pub(crate) use home::DialBackResult;
 pub use path::DetourCause;
-pub(crate) use tunnel::Data;
 pub use tunnel::{DATA_MAX, Tunnel, received};
+pub(crate) use tunnel::{Data, open_to};
 
 use crate::{Cluster, Handshaker, Recovery, SlotTable, direct::DirectDialler};
 use p2p_telemetry::Metrics;

@@ -12,6 +12,7 @@ use futures_util::{
 use http::{HeaderName, HeaderValue};
 use p2p_proto::v1::{TunnelData, relay_service_client::RelayServiceClient};
 use p2p_transport::connection::Connection;
+use p2p_types::NodeId;
 use std::{
     future::ready,
     io,
@@ -101,6 +102,13 @@ impl futures_util::Stream for Outgoing {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<TunnelData>> {
         self.0.poll_next_unpin(context)
     }
+}
+
+/// Opens a tunnel to the member `node` over a connection to a `relay`.
+pub(crate) async fn open_to(relay: PeerConnection, node: &NodeId) -> Result<Tunnel, Status> {
+    let (writer, outgoing) = pipe();
+    let incoming = open(relay, super::TUNNEL_TO, node.as_str(), outgoing).await?;
+    Ok(Tunnel::new(incoming, writer))
 }
 
 /// Opens a leg over `connection`, which stays in the pool as long as the leg is open. `header` and `value` say where the tunnel

@@ -52,7 +52,7 @@ pub(crate) fn inherit() {
     }
 }
 
-pub(in crate::server) fn restarted_at() -> Option<Instant> {
+pub(crate) fn restarted_at() -> Option<Instant> {
     RESTARTED_AT.get().copied()
 }
 

@@ -23,8 +23,9 @@ async fn two_live_holders_of_one_id_raise_the_alarm_and_go_on_serving() {
     let observer = certificates.observer(&c1).await;
     observer.awaits_state("g1", MemberState::Alive).await;
     let config = certificates.config("w1").seeds(&[&seed]);
-    let mut twins =
-        [TestNode::start(Binary::Node, config.clone()).await, TestNode::start(Binary::Node, config).await];
+    let first = TestNode::start(Binary::Node, config.clone()).await;
+    let second = first.start_duplicate(Binary::Node, config).await;
+    let mut twins = [first, second];
     for twin in &mut twins {
         twin.logs("another live node holds this node's id and certificate").await;
     }

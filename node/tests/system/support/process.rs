@@ -172,6 +172,14 @@ impl TestNode {
         Self::start_in(binary, config, home).await
     }
 
+    /// Starts a second process with this node's name. This one is paused meanwhile, or the second would find it and exit.
+    pub async fn start_duplicate(&self, binary: Binary, config: NodeConfig) -> Self {
+        self.signal(rustix::process::Signal::STOP);
+        let duplicate = Self::start(binary, config).await;
+        self.signal(rustix::process::Signal::CONT);
+        duplicate
+    }
+
     async fn start_in(binary: Binary, config: NodeConfig, home: TempDir) -> Self {
         let port = reserve_port();
         let (child, log) = spawn(binary, &config, home.path(), port);

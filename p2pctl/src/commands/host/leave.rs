@@ -114,7 +114,8 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
         steps.changed("host", "the names in /etc/hosts, their routes and the nftables table removed")?;
     }
 
-    // 3. The files.
+    // 3. The files. The name of a copy is still in use, so nobody should be advised to forget or replace that node.
+    let is_copy = marks::copy_mark(&install_root.at(STATE_DIRECTORY)).exists();
     if args.purge {
         purge(install_root, steps)?;
     } else {
@@ -131,6 +132,10 @@ async fn retire(args: &LeaveArgs, install_root: &InstallRoot, steps: &mut Steps<
         format!("{name} is stopped")
     };
     let outcome = steps.finish(&node, &state);
+    if is_copy {
+        steps.output().note(&format!("This host was a copy of {name}. The original keeps that name."));
+        return outcome;
+    }
     if !has_announced && !name.is_empty() {
         steps.output().note(&format!(
             "The node {}, so this run has not told the cluster. Unless an earlier one has, run \

@@ -28,6 +28,7 @@ use super::{
 use backlog::Backlog;
 use clock::Clock;
 use duplicate::DuplicateProbe;
+use futures_util::future::BoxFuture;
 use links::Links;
 use p2p_gossip::engine::{Effect, Engine, EngineConfig, FrameError};
 use p2p_identity::Anchors;
@@ -49,8 +50,8 @@ const COMMANDS: usize = 1024;
 /// Commands handled before timers run: all that are waiting, so that no probe fails whose response is already queued.
 const BATCH: usize = COMMANDS;
 
-/// Starts the task.
-pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::JoinHandle<()>) {
+/// Builds the task, and enforces the stored revocations. No other node hears of this one until the caller spawns the task.
+pub fn build(setup: GossipSetup, metrics: &Metrics) -> (Gossip, BoxFuture<'static, ()>) {
     let start = Instant::now();
     let clock = Clock::since(start);
     let publisher = Publisher::new(setup.own.clone(), clock);
@@ -109,7 +110,7 @@ pub fn spawn(setup: GossipSetup, metrics: &Metrics) -> (Gossip, tokio::task::Joi
     }
     // The stored revocations must be enforced before the first call is served.
     task.enforcer.load(&mut task.engine);
-    (gossip, tokio::spawn(task.run(receiver, anchors, pool)))
+    (gossip, Box::pin(task.run(receiver, anchors, pool)))
 }
 
 struct Task {
