@@ -17,6 +17,15 @@ groups:
           action: Check the network and the firewall of its host, and run `p2pctl doctor` on another host.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2pnodecutoff
 
+      # The finding itself takes two health intervals, and the word of both nodes. A switchover or a failover does not cause it.
+      - alert: P2pSplitBrain
+        expr: max by (cluster_id, service) (p2p_findings{kind="split_brain"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: Several instances of {{ $labels.service }} in {{ $labels.cluster_id }} are healthy, but only one may be active
+          action: Keep the instance with the latest writes, and drain the stale one. `p2pctl doctor` prints the command.
+          runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2psplitbrain
+
       - alert: P2pNoProvider
         expr: max by (cluster_id, service) (p2p_findings{kind="no_provider"}) > 0 unless on (cluster_id, service) ALERTS{alertname="P2pServiceFlaps"}
         for: 1m

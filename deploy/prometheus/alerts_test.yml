@@ -385,6 +385,24 @@ tests:
           - { labels: 'ALERTS{alertname="P2pServiceHangs",cluster_id="shop",service="api",severity="critical",alertstate="firing"}', value: 1 }
           - { labels: 'ALERTS{alertname="P2pListenerDropsData",cluster_id="shop",service="api",severity="warning",alertstate="firing"}', value: 1 }
 
+  - name: two primaries page at once, and a missing one_active pages nobody
+    interval: 1m
+    input_series:
+      - { series: 'up{job="p2p",cluster_id="shop",node_id="c1",role="coordinator"}', values: "1x20" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="split_brain",service="db"}', values: "0 1 1 stale" }
+      - { series: 'p2p_findings{cluster_id="shop",node_id="c1",kind="one_active_missing",service="replicas"}', values: "1x20" }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 4m, exp_samples: [] }
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: P2pSplitBrain
+        exp_alerts:
+          - exp_labels: { cluster_id: shop, service: db, severity: critical }
+            exp_annotations:
+              summary: "Several instances of db in shop are healthy, but only one may be active"
+              action: "Keep the instance with the latest writes, and drain the stale one. `p2pctl doctor` prints the command."
+              runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2psplitbrain
+
   - name: a frozen sole database pages once
     interval: 15s
     input_series:

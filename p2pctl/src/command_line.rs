@@ -54,6 +54,11 @@ impl CommandLine {
         }
     }
 
+    /// Removes `flag`, which takes no value.
+    pub(crate) fn remove_switch(&mut self, flag: &str) {
+        self.arguments.retain(|word| word != flag);
+    }
+
     /// Gives `flag` this `value`, in place of any other.
     pub(crate) fn set(&mut self, flag: &str, value: &str) {
         self.remove(flag);

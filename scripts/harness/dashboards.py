@@ -17,6 +17,7 @@ SUCCESS = colours("red", (0.95, "orange"), (0.99, "green"))
 # check_dashboards.py compares these with the kinds of p2p_findings.
 FINDINGS = {
     "cut_off": ("This node reaches no other, so nodes that seem down may be fine", "red"),
+    "split_brain": ("Several instances are healthy, but only one may be active", "red"),
     "no_provider": ("No instance serves", "red"),
     "all_denied": ("The policy denies every call", "red"),
     "service_failing": ("At least 5 % of the calls fail", "red"),
@@ -30,6 +31,7 @@ FINDINGS = {
     "instance_ejected": ("Nodes avoid an instance whose calls have failed", "orange"),
     "instance_slow": ("An instance is far slower than another", "orange"),
     "instance_drained": ("An instance has been drained for over 30 minutes", "orange"),
+    "one_active_missing": ("A service seems to need one_active, or some nodes lack it", "orange"),
     "node_unreachable": ("A node is alive, but its port is closed; p2pctl doctor names it", "orange"),
     "node_absent": ("A node has stopped, and has not returned; p2pctl doctor names it", "orange"),
     "node_suspect": ("A node misses probes; p2pctl doctor names it", "orange"),

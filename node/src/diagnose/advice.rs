@@ -20,9 +20,19 @@ pub(super) fn remove_service(service: &str, node: &str) -> String {
     )
 }
 
-/// How to enable one `instance` of `service`, whose name is `NODE` or `NODE/INSTANCE`. Without `--instance`, the command would
-/// also enable the other instances of that node.
+/// How to enable one `instance` of `service`.
 pub(super) fn enable_instance(service: &str, instance: &str) -> String {
+    change_instance("enable", service, instance)
+}
+
+/// How to drain one `instance` of `service`.
+pub(super) fn drain_instance(service: &str, instance: &str) -> String {
+    change_instance("drain", service, instance)
+}
+
+/// How to run `verb` on one `instance`, whose name is `NODE` or `NODE/INSTANCE`. Without `--instance`, the command would also
+/// change the other instances of that node.
+fn change_instance(verb: &str, service: &str, instance: &str) -> String {
     let (node, name) = instance.split_once('/').unwrap_or((instance, "default"));
-    format!("as root on {node}, run `p2pctl services enable {} --instance {}`", quoted(service), quoted(name))
+    format!("as root on {node}, run `p2pctl services {verb} {} --instance {}`", quoted(service), quoted(name))
 }

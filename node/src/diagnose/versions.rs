@@ -8,6 +8,8 @@ use p2p_types::{
 use std::collections::BTreeMap;
 
 const TOO_OLD: &str = "version_too_old";
+/// The first release whose entry nodes obey `one_active`.
+const ONE_ACTIVE_SINCE: [u64; 3] = [0, 12, 0];
 
 /// Whether `finding` comes from [`too_old`], or from a node that refuses a member for its release.
 pub fn is_about_too_old(finding: &Finding) -> bool {
@@ -66,6 +68,17 @@ pub fn mixed(nodes: &[NodeInfo]) -> Option<Finding> {
             .to_owned(),
         ..Finding::default()
     })
+}
+
+/// The live nodes whose release ignores `one_active`.
+pub(super) fn without_one_active(nodes: &[NodeInfo]) -> Vec<&str> {
+    let mut old = Vec::new();
+    for node in nodes.iter().filter(|node| node.state() == MemberState::Alive && !node.evicted) {
+        if !node.version.is_empty() && numbers(&node.version).as_slice() < ONE_ACTIVE_SINCE.as_slice() {
+            old.push(node.node_id.as_str());
+        }
+    }
+    old
 }
 
 /// The numbers in a version, by which 1.9.0 comes before 1.10.0.

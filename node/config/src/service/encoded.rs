@@ -213,7 +213,7 @@ mod tests {
         for fields in [
             "upstream: 'unix:/run/a.sock', reflection: false, health: tcp, timeout: 0, stream_idle_timeout: 2m",
             "upstream: 'postgres://127.0.0.1', health_url: 'http://h/up?key=k', standby: true, namespace: staging, \
-             source_address: 10.0.0.5, max_concurrent: 3, labels: {tier: gold}",
+             source_address: 10.0.0.5, max_concurrent: 3, labels: {tier: gold}, one_active: true",
             "upstream: 'https://h:1', protocol: http, tls_ca: ca, tls_cert: /c, tls_key: /k, health_url: /up, fence: false, \
              health_timeout: 2500ms, health_interval: 1m, health_host: 'a:80', share_connections: true, check_bodies: false",
         ] {

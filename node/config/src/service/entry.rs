@@ -118,6 +118,8 @@ settings! {
     check_bodies: bool = true, read: Setting::read, to_yaml: Setting::to_yaml;
     /// Whether the instance fails its health check on purpose while another instance is active.
     standby: bool = false, read: Setting::read, to_yaml: Setting::to_yaml;
+    /// Whether only one instance of the service may get calls at a time. Implies `standby`.
+    one_active: bool = false, read: Setting::read, to_yaml: Setting::to_yaml;
 }
 
 /// One setting of an entry.

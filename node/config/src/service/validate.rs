@@ -84,6 +84,11 @@ impl UpstreamConfig {
         if self.protocol.is_grpc() && self.name.as_ref().is_some_and(|name| is_hyphenated(name.as_str())) {
             return Err(NotHttp("the name of a gRPC service has no hyphens"));
         }
+        if self.one_active && self.name.as_ref().is_some_and(|name| name.package_pattern().is_some()) {
+            return Err(Conflict(
+                "one_active is for one service, such as shop.Orders, and not for a pattern",
+            ));
+        }
         if self.database.is_some() && self.protocol != Protocol::Tcp {
             return Err(Conflict("a database has protocol tcp"));
         }
@@ -121,6 +126,11 @@ impl UpstreamConfig {
         if self.standby && !self.fence {
             return Err(Conflict(
                 "give either `fence: false` or `standby: true`: only a fence keeps calls off a standby",
+            ));
+        }
+        if self.one_active && !self.fence {
+            return Err(Conflict(
+                "give either `fence: false` or `one_active: true`: only a fence keeps calls off a standby",
             ));
         }
         Ok(())
@@ -199,6 +209,14 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_cannot_have_one_active() {
+        let yaml =
+            "node_id: a\nservices: [{name: 'shop.*', upstream: 'http://127.0.0.1:1', one_active: true}]";
+        let error = Config::from_yaml(yaml, "test").unwrap_err().to_string();
+        assert!(error.contains("not for a pattern"), "{error}");
+    }
+
+    #[test]
     fn a_setting_that_cannot_work_is_refused() {
         for (fields, reason) in [
             ("health_timeout: 0", "100ms to 20s"),
@@ -213,6 +231,7 @@ mod tests {
             ("health_url: 'http://h/', health_host: 'http://shop.example'", "without a scheme"),
             ("health_url: 'http://h/', health_host: \"a\\r\\nb: c\"", "is a name such as"),
             ("health_url: 'http://h/', fence: false, standby: true", "give either"),
+            ("health_url: 'http://h/', fence: false, one_active: true", "or `one_active: true`"),
         ] {
             let yaml =
                 format!("node_id: a\nservices: [{{name: bus, upstream: 'tcp://127.0.0.1:1', {fields}}}]");

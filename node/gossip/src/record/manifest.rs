@@ -4,7 +4,8 @@
 //! manifest thus covers all records, and any peer can pass the state on.
 
 use super::{
-    Keyring, MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS, SIGNATURE_CONTEXT, Signer,
+    Keyring, MAX_HEALTHY_TOGETHER, MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS,
+    SIGNATURE_CONTEXT, Signer,
 };
 use bytes::Bytes;
 use p2p_proto::v1::{self, NodeRecord, OwnerState, Record, RecordKind, ServiceRecord};
@@ -349,6 +350,9 @@ impl Heading {
             ServiceRecord::decode(&*record.body).map_err(|_| RecordRefusal::Malformed("service record"))?;
         if body.methods.len() > MAX_METHODS {
             return Err(self.too_large("methods of one service"));
+        }
+        if body.healthy_together.len() > MAX_HEALTHY_TOGETHER {
+            return Err(self.too_large("instances that are healthy together"));
         }
         // A later release may use this kind for further names and protocols.
         let is_extended = record.kind == EXTENDED_SERVICE;

@@ -52,6 +52,8 @@ pub const MAX_RECORD_BYTES: usize = 64 * 1024;
 pub const MAX_RECORDS: usize = 512;
 /// The maximum number of methods per service.
 pub const MAX_METHODS: usize = 512;
+/// The maximum number of instances in a service's `healthy_together`.
+pub const MAX_HEALTHY_TOGETHER: usize = 8;
 /// The maximum total size of an owner's manifest, signature and records, in bytes.
 pub const MAX_OWNER_BYTES: usize = 512 * 1024;
 /// The maximum number of owners in a store.

@@ -7,6 +7,7 @@
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
 //! `precedence` says which providers get calls, by the policy and if names and patterns overlap; `overruled` reports the other
 //! providers. `closed_ports` has what a TCP connection tries if it finds no provider.
+//! `together` names the instances of a service that are healthy at the same time.
 
 mod ages;
 mod clash;
@@ -24,6 +25,7 @@ mod table;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod together;
 pub(crate) mod traffic;
 mod undescribed;
 mod upkeep;

@@ -71,6 +71,8 @@ pub(crate) struct Offer {
     pub(crate) timeouts: Timeouts,
     /// Whether `name` begins with a namespace.
     pub(crate) namespaced: bool,
+    /// Whether only one instance of the service may get calls at a time.
+    pub(crate) one_active: bool,
     /// The services below `name` that its schema has; empty without a schema.
     pub(crate) described: Arc<[DescribedService]>,
 }
@@ -102,6 +104,8 @@ pub(crate) struct Process {
     pub(crate) port_closed: bool,
     /// The services of its pattern that get no calls, whatever its state.
     pub(crate) not_serving: BTreeSet<ServiceName>,
+    /// The other instances that it has stayed healthy beside, although only one should be healthy.
+    pub(crate) healthy_beside: Vec<String>,
     /// The lease of a deploy on it.
     pub(crate) lease: Option<p2p_proto::v1::DeployLease>,
     /// Why its endpoint is ejected.

@@ -203,6 +203,8 @@ impl LocalService {
             instances: instances.collect(),
             protocol: ServiceProtocol::from(self.protocol()).into(),
             namespaced: offers().any(|offer| offer.namespaced),
+            one_active: offers().any(|offer| offer.one_active),
+            healthy_together: self.healthy_together(),
         }
     }
 }

@@ -29,6 +29,7 @@ pub(crate) fn host_orders(registry: &Registry, streaming: StreamingKind, state: 
         timeouts: Timeouts::default(),
         protocol: Protocol::Grpc,
         namespaced: false,
+        one_active: false,
         described: Arc::new([DescribedService { name: name.clone(), schema: SCHEMA.clone(), methods }]),
     };
     let process = Process {
@@ -37,6 +38,7 @@ pub(crate) fn host_orders(registry: &Registry, streaming: StreamingKind, state: 
         unresponsive: false,
         port_closed: false,
         not_serving: Default::default(),
+        healthy_beside: Vec::new(),
         lease: None,
         ejection: None,
         coverage: Coverage::Unlisted,

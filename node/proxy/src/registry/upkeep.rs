@@ -86,6 +86,11 @@ impl Upkeep {
         self.publishers.iter().filter_map(|(name, nodes)| Some((name, nodes.first()?)))
     }
 
+    /// The other members that publish `name`.
+    pub(super) fn members_publishing(&self, name: &ServiceName) -> impl Iterator<Item = &NodeId> {
+        self.publishers.get(name).into_iter().flatten()
+    }
+
     /// Brings the table of the node `here` up to `inputs`, and hands it to `install`, which must drop the previous table.
     pub(super) fn update(
         &mut self,

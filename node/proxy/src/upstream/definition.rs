@@ -214,9 +214,14 @@ impl Settings {
         self.protocol
     }
 
+    /// Whether the operator has declared that an instance fails its check on purpose while another is active.
+    pub(super) fn declares_standby(&self) -> bool {
+        self.standby || self.one_active
+    }
+
     /// Whether the process must get no call unless its check passes.
     pub(super) fn is_fenced_by_check(&self) -> bool {
-        self.health_url.is_some() && (self.standby || self.obeys_health_url())
+        self.health_url.is_some() && (self.declares_standby() || self.obeys_health_url())
     }
 
     /// Whether one failed check of a `health_url` stops its calls, and ends its streams. Otherwise the rules for HTTP services

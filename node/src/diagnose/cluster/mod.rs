@@ -10,11 +10,13 @@
 //! | `denials` | callers whom the rules deny, and listeners that admit nobody |
 //! | `drains` | instances that somebody has forgotten to enable |
 //! | `members` | members that are down or absent, and services and listeners without a provider |
+//! | `one_active` | services that must have one active instance |
 
 mod calls;
 mod denials;
 mod drains;
 mod members;
+mod one_active;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +26,7 @@ pub use members::{
     cut_off, has_provider, of_broken_names, of_busy_name, of_closed_port, of_dropped_data, of_listener,
     of_members, of_names_on_loopback, of_refused_connections, of_unopened_listener,
 };
+pub(crate) use one_active::{Providers, of_one_active_services, of_unexpected_overlap};
 
 use p2p_policy::Policy;
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, StatsRow};
@@ -46,6 +49,8 @@ const CRITICAL: &str = "critical";
 pub enum FindingKind {
     /// The reporting node reaches no other member.
     CutOff,
+    /// Several instances of a service with `one_active` stay healthy.
+    SplitBrain,
     /// No instance of a service serves.
     NoProvider,
     /// The access rules admit none of the callers of a service.
@@ -68,6 +73,8 @@ pub enum FindingKind {
     InstanceEjected,
     /// An instance is far slower than another.
     InstanceSlow,
+    /// A service seems to need `one_active`, or has it at only some nodes.
+    OneActiveMissing,
     /// A member is down, and has neither left nor been evicted.
     NodeDown,
     /// A member is alive, but a coordinator cannot connect to it.
@@ -92,6 +99,7 @@ impl FindingKind {
     /// All kinds.
     pub const ALL: &[Self] = &[
         Self::CutOff,
+        Self::SplitBrain,
         Self::NoProvider,
         Self::AllDenied,
         Self::ServiceFailing,
@@ -103,6 +111,7 @@ impl FindingKind {
         Self::InstanceOverloaded,
         Self::InstanceEjected,
         Self::InstanceSlow,
+        Self::OneActiveMissing,
         Self::NodeDown,
         Self::NodeUnreachable,
         Self::NodeAbsent,
@@ -118,6 +127,7 @@ impl FindingKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::CutOff => "cut_off",
+            Self::SplitBrain => "split_brain",
             Self::NoProvider => "no_provider",
             Self::AllDenied => "all_denied",
             Self::ServiceFailing => "service_failing",
@@ -129,6 +139,7 @@ impl FindingKind {
             Self::InstanceOverloaded => "instance_overloaded",
             Self::InstanceEjected => "instance_ejected",
             Self::InstanceSlow => "instance_slow",
+            Self::OneActiveMissing => "one_active_missing",
             Self::NodeDown => "node_down",
             Self::NodeUnreachable => "node_unreachable",
             Self::NodeAbsent => "node_absent",
@@ -173,6 +184,7 @@ impl FindingKind {
                 | Self::ListenerDropsData
                 | Self::ListenerRefuses
                 | Self::ListenerWithoutService
+                | Self::OneActiveMissing
                 | Self::Policy
                 | Self::Provider
         )
@@ -190,6 +202,7 @@ pub fn severity(check: &str) -> &'static str {
         FindingKind::named(check),
         Some(
             FindingKind::CutOff
+                | FindingKind::SplitBrain
                 | FindingKind::NoProvider
                 | FindingKind::AllDenied
                 | FindingKind::ServiceFailing

@@ -2,6 +2,7 @@
 
 use crate::{diagnose::cluster as findings, local_node::LocalNode, rpc::cluster};
 use p2p_cluster::gossip::Gossip;
+use p2p_gossip::engine::View;
 use p2p_proto::v1::{MemberState, NodeInfo, ServiceInfo, ServiceProvider, ServiceState, UpstreamInfo};
 use p2p_proxy::{
     registry::Registry,
@@ -9,7 +10,10 @@ use p2p_proxy::{
     stats::{EJECTED, FAILING, OVERLOADED},
 };
 use p2p_types::{NodeId, ServiceName, advice::declared_url, unix::unix_now};
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// How long an HTTP server may take for its first response before that is a finding, as it must not be at a node's restart.
 const FIRST_RESPONSE_SECONDS: i64 = 20;
@@ -35,6 +39,31 @@ pub(crate) fn members_as_routed(gossip: &Gossip, registry: &Registry) -> Vec<Nod
         }
         members
     })
+}
+
+/// The services that have `one_active` anywhere in `view`, each with the providers that are alive and permitted.
+pub(crate) fn one_active_services<'a>(
+    view: &'a View,
+    registry: &Registry,
+) -> BTreeMap<&'a str, findings::Providers<'a>> {
+    let alive = || view.members.iter().filter(|(_, member)| member.serves() && !member.evicted);
+    let records = alive().flat_map(|(_, member)| &member.records.services);
+    let names: BTreeSet<&ServiceName> =
+        records.filter(|(_, record)| record.one_active).map(|(name, _)| name).collect();
+    let mut services = BTreeMap::new();
+    for name in names {
+        let mut providers = findings::Providers::new();
+        for (node, member) in alive() {
+            if let Some(record) = member.records.services.get(name)
+                && record.pattern.is_empty()
+                && !registry.is_excluded(node, name.as_str())
+            {
+                providers.insert(node.as_str(), record.as_ref());
+            }
+        }
+        services.insert(name.as_str(), providers);
+    }
+    services
 }
 
 /// What is wrong with an instance.

@@ -38,6 +38,9 @@ impl OwnReport {
         if let Some(refused) = self.insight.refused_connections().get() {
             own_findings.push(findings::of_refused_connections(here, refused));
         }
+        for (service, instances) in self.policy.registry.unexpected_overlaps() {
+            own_findings.push(findings::of_unexpected_overlap(here, service.as_str(), &instances));
+        }
         own_findings.extend(self.policy.findings());
         own_findings.extend(self.listener_findings(&view));
         findings::reported_by(here, &own_findings)

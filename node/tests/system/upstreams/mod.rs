@@ -52,6 +52,7 @@ mod replacements;
 mod restarts;
 mod schemas;
 mod silence;
+mod split_brain;
 mod states;
 mod tcp;
 mod timeouts;

@@ -33,9 +33,12 @@ pub(super) fn side_effects(
             }
         }
     }
-    // The two flags conflict.
+    // These flags conflict with those that restore the settings.
     if dropped.contains_key("health_url") {
         keeping.remove("--health");
+    }
+    if dropped.contains_key("one_active") {
+        keeping.remove_switch("--no-fence");
     }
     let purpose = if placeholders.is_empty() {
         "keep the settings".to_owned()
@@ -107,6 +110,15 @@ impl Argument {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_command_that_keeps_one_active_has_no_conflicting_flag() {
+        let typed = "services register db --no-fence --health-url http://h/";
+        let typed = CommandLine::new(typed.split(' ').map(str::to_owned));
+        let dropped = Settings::from([("one_active".to_owned(), "true".to_owned())]);
+        let message = side_effects(&dropped, &"tcp://127.0.0.1:2".parse().unwrap(), &typed).stop().message;
+        assert!(message.ends_with("register db --health-url http://h/ --one-active"), "{message}");
+    }
 
     #[test]
     fn the_offered_command_keeps_the_settings_at_the_new_address() {

@@ -141,7 +141,7 @@ pub(crate) struct RegisterArgs {
     health_host: Option<HealthHost>,
     /// Keep connections and streams open when the health check fails. Use this option if the health URL
     /// reports whether the server is ready, rather than whether the server is the primary
-    #[arg(long, requires = "health_url", conflicts_with = "standby")]
+    #[arg(long, requires = "health_url", conflicts_with_all = ["standby", "one_active"])]
     no_fence: bool,
     /// Maximum number of concurrent calls to the instance. Additional calls go to other instances, wait for
     /// the route's queue_timeout, or are rejected
@@ -182,6 +182,10 @@ pub(crate) struct RegisterArgs {
     /// The instance is a standby, which fails its health check on purpose while another instance is active
     #[arg(long)]
     standby: bool,
+    /// Only one instance of the service may get calls at a time, such as a database's primary. Pass this flag
+    /// for every instance. Implies --standby
+    #[arg(long)]
+    one_active: bool,
     /// Register a database that asks for no password, and drop the settings of an earlier registration that this
     /// command leaves out
     #[arg(long, short)]
@@ -287,13 +291,13 @@ fn consent(
 /// takes the setting's place. `--health` does not take the place of a health URL, which may be all that keeps clients off a standby.
 fn overridden_settings(args: &RegisterArgs, typed: &CommandLine) -> Vec<String> {
     let settings = [
-        ("fence", args.standby),
+        ("fence", args.standby || args.one_active),
         ("health", typed.has("--health") || args.health_url.is_some()),
         ("health_interval", typed.has("--health-interval")),
         ("health_timeout", typed.has("--health-timeout")),
         ("lease", typed.has("--lease")),
         ("protocol", args.protocol.is_some() || args.upstream.tcp),
-        ("standby", args.no_fence),
+        ("standby", args.no_fence || args.one_active),
         ("upstream", !args.upstream.tcp),
     ];
     settings.into_iter().filter(|(_, is_overridden)| *is_overridden).map(|(key, _)| key.to_owned()).collect()
@@ -320,7 +324,7 @@ fn notices(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<Strin
     }
     notices.extend(suggested_scheme(args));
     let is_fenced = args.health_url.is_some() && !args.no_fence;
-    if args.upstream.tcp && is_fenced && !args.standby {
+    if args.upstream.tcp && is_fenced && !args.standby && !args.one_active {
         notices.push(FENCE_ADVICE.to_owned());
     }
     notices
@@ -396,6 +400,7 @@ fn upstream_config(args: &RegisterArgs) -> Result<UpstreamConfig, Failure> {
         share_connections: args.share_connections,
         check_bodies: !args.no_check_bodies,
         standby: args.standby,
+        one_active: args.one_active,
     })
 }
 

@@ -16,7 +16,7 @@ SERVICE_FIELDS = {
     *("upstream", "protocol", "namespace", "instance", "labels", "reflection", "proto", "import_paths", "descriptors"),
     *("health", "health_url", "health_interval", "standby", "max_concurrent", "timeout", "stream_idle_timeout"),
     *("tls_ca", "tls_cert", "tls_key", "tls_server_name", "share_connections", "check_bodies"),
-    *("health_timeout", "health_host", "fence", "source_address"),
+    *("health_timeout", "health_host", "fence", "source_address", "one_active"),
 }
 LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 NAME_MAX = 253

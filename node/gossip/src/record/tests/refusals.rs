@@ -1,8 +1,8 @@
 use super::{merge, seal, state, store};
 use crate::{
     record::{
-        Keyring, MAX_METHODS, MAX_OWNER_BYTES, MAX_OWNERS, MAX_RECORD_BYTES, MAX_RECORDS, MAX_STORE_BYTES,
-        Merge, RecordRefusal, SIGNATURE_CONTEXT,
+        Keyring, MAX_HEALTHY_TOGETHER, MAX_METHODS, MAX_OWNER_BYTES, MAX_OWNERS, MAX_RECORD_BYTES,
+        MAX_RECORDS, MAX_STORE_BYTES, Merge, RecordRefusal, SIGNATURE_CONTEXT,
     },
     testing::{START_MS, TestKeyring, certificate, node, records},
 };
@@ -145,6 +145,9 @@ fn every_cap_of_an_owner_holds() {
     assert_eq!(refused(seal(&own, &owner, 1, 1)), too_large("methods of one service"));
     own.services[0].methods.pop();
     assert!(merge(&mut store(), seal(&own, &owner, 1, 1)).is_ok(), "as many as allowed");
+
+    own.services[0].healthy_together = vec!["a".to_owned(); MAX_HEALTHY_TOGETHER + 1];
+    assert_eq!(refused(seal(&own, &owner, 1, 1)), too_large("instances that are healthy together"));
 
     let mut own = records(&owner, &names[..9]);
     for service in &mut own.services {

@@ -15,6 +15,7 @@
 use super::{
     first_response,
     health::{self, CheckFailure, Remedy},
+    overlap::Overlaps,
 };
 use crate::{
     registry::{Offer, Process},
@@ -103,6 +104,7 @@ pub(crate) struct Hosted {
     has_declined: bool,
     /// The services of its pattern that report NOT_SERVING, while the process serves.
     pub(crate) not_serving: BTreeSet<ServiceName>,
+    pub(super) overlaps: Overlaps,
     /// When the lease of its registration was last renewed.
     lease_renewed: Instant,
     /// When the lease was last renewed, by the wall clock, for display.
@@ -140,6 +142,7 @@ pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
         protocol: settings.protocol(),
         timeouts,
         namespaced: settings.namespace.is_some(),
+        one_active: settings.one_active,
         described: match learned {
             Some(learned) => learned.services.clone(),
             None => learn::unchecked(&id.name, settings).into_iter().collect(),
@@ -150,7 +153,7 @@ pub(crate) fn offer(id: &UpstreamId, settings: &Settings, learned: Option<&Learn
 /// Whether a declined check may be on purpose. Broken web servers respond with 503, too, so only the operator can declare a web
 /// server a standby.
 pub(crate) fn may_be_standby(settings: &Settings) -> bool {
-    settings.standby || (settings.protocol() == Protocol::Tcp && settings.fence)
+    settings.declares_standby() || (settings.protocol() == Protocol::Tcp && settings.fence)
 }
 
 /// Whether both settings check the same process in the same way.
@@ -190,6 +193,7 @@ impl Hosted {
             problem: Some(Problem::Starting),
             has_declined: false,
             not_serving: BTreeSet::new(),
+            overlaps: Overlaps::default(),
             lease_renewed: Instant::now(),
             lease_renewed_at: SystemTime::now(),
             is_silent: false,
@@ -282,6 +286,7 @@ impl Hosted {
             && published.port_closed == availability.port_closed
             && published.lease == self.deploy_lease
             && published.not_serving == self.not_serving
+            && published.healthy_beside == self.healthy_beside()
             && published.ejection == published.endpoint.ejection()
     }
 
@@ -317,6 +322,29 @@ impl Hosted {
         self.upstream.metrics.set_healthy(self.problem.is_none());
     }
 
+    /// Updates the overlaps once a check has been recorded. `passed_at` is when the check began, if it has passed. A missed check
+    /// that leaves the upstream serving neither prolongs nor ends an overlap.
+    pub(super) fn update_overlaps(&mut self, passed_at: Option<std::time::Instant>) {
+        if self.is_standby() {
+            self.overlaps.record_decline();
+        }
+        if self.state() != ServiceState::Serving {
+            self.overlaps.end();
+        } else if let Some(began) = passed_at {
+            self.overlaps.record_pass(began);
+        }
+    }
+
+    /// The other instances that it has stayed healthy beside, if its settings or its history say that only one should be.
+    pub(super) fn healthy_beside(&self) -> Vec<String> {
+        let settings = &self.upstream.settings;
+        let expects_one = settings.one_active || self.overlaps.has_had_one_at_a_time();
+        if !expects_one || self.state() != ServiceState::Serving {
+            return Vec::new();
+        }
+        self.overlaps.lasting(settings.health_interval)
+    }
+
     /// Records why the upstream is not healthy. A timeout does not replace a negative response, which still explains its state.
     fn record_problem(&mut self, failure: CheckFailure) {
         self.failing_since.get_or_insert_with(SystemTime::now);
@@ -345,6 +373,7 @@ impl Hosted {
             self.remedy = before.remedy;
             self.has_declined = before.has_declined;
             self.not_serving.clone_from(&before.not_serving);
+            self.overlaps.clone_from(&before.overlaps);
             if before.upstream.channel.connector().http.has_responded() {
                 self.upstream.channel.connector().http.set_responded(true);
             }
@@ -359,6 +388,7 @@ impl Hosted {
         self.failing_since = None;
         self.remedy = None;
         self.has_declined = false;
+        self.overlaps.end();
         self.upstream.traffic.expect_new_process();
         // The old process may still respond on these connections. Calls in flight finish.
         channel::reconnect(&self.upstream.channel);
@@ -392,7 +422,10 @@ impl Hosted {
         // NOT_SERVING is no accident, unlike an HTTP status.
         let is_tolerated =
             !settings.obeys_health_url() || (settings.protocol().is_grpc() && !self.has_declined);
-        is_tolerated && self.health.may_be_transient() && !settings.standby && !settings.is_fenced_by_check()
+        is_tolerated
+            && self.health.may_be_transient()
+            && !settings.declares_standby()
+            && !settings.is_fenced_by_check()
     }
 
     /// Whether its health URL has fenced it off.
@@ -422,7 +455,7 @@ impl Hosted {
             && self.desired_state() == ServiceState::Serving
             && settings.protocol().carries_connections()
             && settings.health_url.is_none()
-            && !settings.standby
+            && !settings.declares_standby()
     }
 
     /// Whether it fails its check on purpose.
@@ -559,8 +592,8 @@ impl Hosted {
             problem,
             advice: self.advise_standby(),
             declines: true,
-            standby: self.upstream.settings.standby,
-            standby_accepts: self.upstream.settings.standby,
+            standby: self.upstream.settings.declares_standby(),
+            standby_accepts: self.upstream.settings.declares_standby(),
             ..info
         }
     }
@@ -582,6 +615,7 @@ impl Hosted {
             database: settings.database.map(Database::scheme).unwrap_or_default().to_owned(),
             configured: self.registrant.is_none(),
             excluded: false,
+            inactive: false,
             registered_by: self
                 .registrant
                 .as_ref()
@@ -608,7 +642,8 @@ impl Hosted {
             calls: Some(self.upstream.traffic.calls.counts()),
             awaits_response: self.awaits_response(),
             missed_check: self.problem.is_none() && self.health.has_missed_check(),
-            may_stand_by: settings.standby || (may_be_standby(settings) && settings.health_url.is_some()),
+            may_stand_by: settings.declares_standby()
+                || (may_be_standby(settings) && settings.health_url.is_some()),
         }
     }
 }

@@ -7,6 +7,7 @@
 //! | `watch` | its task, which discovers its methods, checks its health, and updates the registry |
 //! | `health` `database` | the health checks; `p2p_balancer::instance` decides what they mean |
 //! | `first_response` | the one response that an HTTP server without a health URL owes |
+//! | `overlap` | which other instances stay healthy beside it, where only one should be |
 //!
 //! - An upstream's *offer* is the services and methods that it would publish.
 //! - A *half-open* check only begins a TCP handshake, and may reach no more than Docker's proxy. So after an upstream is enabled,
@@ -19,6 +20,7 @@ mod database;
 mod first_response;
 pub(super) mod health;
 pub(super) mod hosted;
+mod overlap;
 mod records;
 pub(super) mod watch;
 
@@ -317,6 +319,7 @@ impl Hosting {
             unresponsive,
             port_closed,
             not_serving: hosted.not_serving.clone(),
+            healthy_beside: hosted.healthy_beside(),
             lease: hosted.deploy_lease,
             ejection: endpoint.ejection(),
             coverage,

@@ -4,7 +4,7 @@ use crate::{
     registry::Offer,
     upstream::{problem::Problem, schema::descriptors::METHOD_BYTES},
 };
-use p2p_gossip::record::{MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS};
+use p2p_gossip::record::{MAX_HEALTHY_TOGETHER, MAX_METHODS, MAX_OWNER_BYTES, MAX_RECORD_BYTES, MAX_RECORDS};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The share of a node's records, in bytes and in number, that upstreams may take.
@@ -14,6 +14,8 @@ const RECORDS_MAX: usize = MAX_RECORDS * 3 / 4;
 const RECORD_BYTES: usize = 160;
 /// Bytes per label or instance besides its text.
 const ENTRY_BYTES: usize = 16;
+/// The most that `healthy_together` takes: each entry has the names of a node and of an instance.
+const HEALTHY_TOGETHER_BYTES: usize = MAX_HEALTHY_TOGETHER * (128 + ENTRY_BYTES);
 
 /// What determines the size of one service's record.
 struct RecordSize<'a> {
@@ -38,6 +40,9 @@ pub(crate) fn check<'a>(offers: impl Iterator<Item = &'a Offer>) -> Result<(), P
             });
             record.methods.extend(offer.methods(name).iter().map(|method| method.path.method()));
             record.bytes_without_methods += labels + instance;
+            if offer.one_active {
+                record.bytes_without_methods += HEALTHY_TOGETHER_BYTES;
+            }
         }
     }
     let mut total = 0;

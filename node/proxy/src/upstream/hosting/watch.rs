@@ -28,6 +28,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use tokio::sync::Notify;
 
 /// The delay between checks of an unhealthy upstream, unless its health interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -40,6 +41,8 @@ const FAILURES_PER_LOOKUP: u32 = 5;
 pub(crate) struct Watch {
     hosting: Arc<Hosting>,
     upstream: Arc<Upstream>,
+    /// Notified when another instance turns healthy, and so may have replaced this one.
+    successor_seen: Notify,
 }
 
 /// The state of an upstream when a check begins, copied so that no lock is held during the check.
@@ -52,12 +55,12 @@ struct Snapshot {
 
 impl Watch {
     pub(crate) fn new(hosting: Arc<Hosting>, upstream: Arc<Upstream>) -> Self {
-        Self { hosting, upstream }
+        Self { hosting, upstream, successor_seen: Notify::new() }
     }
 
     /// Runs until the upstream is replaced or its lease expires. Restarts after a panic.
     pub(crate) async fn run(self) {
-        while AssertUnwindSafe(with_background(self.follow_connections(), self.watch()))
+        while AssertUnwindSafe(with_background(self.follow_changes(), self.watch()))
             .catch_unwind()
             .await
             .is_err()
@@ -66,14 +69,51 @@ impl Watch {
         }
     }
 
-    /// Reacts to connections that fall silent, and to a change of the source address.
-    async fn follow_connections(&self) {
-        tokio::join!(self.publish_silence(), channel::follow_source(&self.upstream.channel));
+    /// Reacts to connections that fall silent, to a change of the source address, and to the service's other instances.
+    async fn follow_changes(&self) {
+        tokio::join!(
+            self.publish_silence(),
+            channel::follow_source(&self.upstream.channel),
+            self.follow_other_instances()
+        );
+    }
+
+    /// Records which other instances are healthy, if the service may be meant to have one active instance.
+    async fn follow_other_instances(&self) {
+        let Upstream { id, settings, .. } = &*self.upstream;
+        let may_have_one_active = settings.one_active || settings.is_fenced_by_check();
+        if !may_have_one_active || id.name.package_pattern().is_some() {
+            return;
+        }
+        let registry = &self.hosting.registry;
+        let mut updates = registry.updates();
+        updates.mark_changed();
+        let mut recorded = None;
+        while updates.changed().await.is_ok() {
+            let healthy = registry.other_healthy_instances(&id.name, &id.instance);
+            if recorded.as_ref() != Some(&healthy) {
+                self.record_other_instances(&healthy);
+                recorded = Some(healthy);
+            }
+        }
+    }
+
+    /// Entry nodes stay with the active instance until it fails a check. So that a switchover need not wait for the interval,
+    /// the instance is checked at once when another turns `healthy`.
+    fn record_other_instances(&self, healthy: &BTreeSet<String>) {
+        let Self { hosting, upstream, successor_seen } = self;
+        let mut services = hosting.services();
+        let Some(hosted) = watched_state(&mut services, upstream) else { return };
+        let has_new = hosted.overlaps.record_others(healthy, Instant::now());
+        if has_new && upstream.settings.one_active && hosted.state() == ServiceState::Serving {
+            successor_seen.notify_one();
+        }
+        hosting.publish_state(&mut services, &upstream.id);
     }
 
     /// Publishes the upstream's state at once when the process stops or resumes responding.
     async fn publish_silence(&self) {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let mut silence = upstream.channel.connector().silence();
         silence.mark_changed();
         while silence.changed().await.is_ok() {
@@ -84,9 +124,10 @@ impl Watch {
     /// Checks the upstream and publishes the result, after each interval or when a failed call triggers a check. Returns when the
     /// upstream is gone, or its lease has ended.
     async fn watch(&self) {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let mut failures_in_a_row = 0;
         loop {
+            let began = Instant::now();
             let examined = self.examine().await;
             failures_in_a_row = if examined.is_ok() { 0 } else { failures_in_a_row + 1 };
             if let Err(failure) = &examined {
@@ -100,7 +141,7 @@ impl Watch {
                 responded = first_response::check(&upstream.settings, &upstream.channel).await;
             }
             let is_silent = examined.as_ref().is_err_and(|failure| failure.is_silent);
-            let Some(delay) = self.publish_check(examined, responded, not_serving) else {
+            let Some(delay) = self.publish_check(began, examined, responded, not_serving) else {
                 return;
             };
             let has_expired = self.update_lease(is_silent).await;
@@ -113,6 +154,7 @@ impl Watch {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 () = check_requested(upstream) => {}
+                () = self.successor_seen.notified() => {}
             }
         }
     }
@@ -130,7 +172,7 @@ impl Watch {
     /// The services of a pattern that report NOT_SERVING; `None` for other upstreams. `learned` is the schema that this check has
     /// just discovered, if any.
     async fn check_services(&self, learned: Option<&Learned>) -> Option<BTreeSet<ServiceName>> {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         // Only a pattern has several services.
         upstream.id.name.package_pattern()?;
         let services;
@@ -148,7 +190,7 @@ impl Watch {
     /// Ends an ejection for failed connections, if a probe succeeds. A passed check is not enough, since it may have used another
     /// port than calls do.
     async fn restore_if_reachable(&self) {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let published = watched_state(&mut hosting.services(), upstream)
             .and_then(|hosted| Some(hosted.published.as_ref()?.endpoint.clone()));
         let Some(endpoint) = published else { return };
@@ -162,7 +204,7 @@ impl Watch {
 
     /// Records whether the process was silent in the last check, and returns whether its lease has expired.
     async fn update_lease(&self, mut is_silent: bool) -> bool {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let has_lease =
             watched_state(&mut hosting.services(), upstream).is_some_and(|hosted| hosted.lease().is_some());
         // The URL may belong to another program, such as Patroni, which the process can outlive.
@@ -175,7 +217,7 @@ impl Watch {
     /// After `enable`, adds the [`PortTest`] to a check that proves too little about the port. A half-open check may reach only
     /// Docker's proxy, and a standby declines its check whether or not its port is open.
     async fn confirm_port(&self, health: Result<(), CheckFailure>) -> Result<(), CheckFailure> {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let proves_too_little = match &health {
             Ok(()) => health::is_half_open(&upstream.settings),
             Err(failure) => failure.has_declined && may_be_standby(&upstream.settings),
@@ -197,7 +239,7 @@ impl Watch {
     /// A single check: whether the upstream is allowed, whether it is healthy, and which methods it has. Returns the methods if
     /// they were learned anew.
     async fn examine(&self) -> Result<Option<Learned>, CheckFailure> {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let Some(Snapshot { is_registered, is_healthy, is_in_question, known }) = self.snapshot() else {
             return Ok(None);
         };
@@ -285,11 +327,12 @@ impl Watch {
     /// apart from `examined`, because an upstream that has yet to respond is a last resort, and so needs what was learned.
     fn publish_check(
         &self,
+        began: Instant,
         examined: Result<Option<Learned>, CheckFailure>,
         responded: Result<(), CheckFailure>,
         not_serving: Option<BTreeSet<ServiceName>>,
     ) -> Option<Duration> {
-        let Self { hosting, upstream } = self;
+        let Self { hosting, upstream, .. } = self;
         let mut services = hosting.services();
         let hosted = watched_state(&mut services, upstream)?;
         if let Some(not_serving) = not_serving {
@@ -310,7 +353,9 @@ impl Watch {
             Ok(None) => responded,
             Err(failure) => Err(failure),
         };
+        let passed_at = if result.is_ok() { Some(began) } else { None };
         hosted.record(result);
+        hosted.update_overlaps(passed_at);
         let is_healthy = hosted.problem.is_none();
         let is_in_question = hosted.is_in_question();
         // An error in the configuration appears at the first check, so that problem is logged, too.
