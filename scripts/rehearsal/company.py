@@ -43,7 +43,7 @@ RESET_DELAY = 1
 SECRET = "Planted4711"
 REGISTRATIONS = {
     "shop.Orders": "--upstream http://127.0.0.1:50051",
-    "db.orders": f"--upstream tcp://127.0.0.1:5432 --health-url http://127.0.0.1:8008/primary?key={SECRET}",
+    "db.orders": f"--upstream tcp://127.0.0.1:5432 --one-active --health-url http://127.0.0.1:8008/primary?key={SECRET}",
     "db.cache": "--upstream tcp://127.0.0.1:6379",
     "shop-api": "--upstream http://127.0.0.1:8080 --protocol http --health-url /healthz",
 }
