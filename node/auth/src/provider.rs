@@ -6,25 +6,32 @@
 use super::{Auth, Caller};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{MethodPath, NodeId, lock};
-use std::sync::Mutex;
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering::SeqCst},
+};
 
 /// The node to which an entry node has last sent a call. A retry replaces it.
 #[derive(Debug, Default)]
-pub(super) struct ChosenProvider(Mutex<Option<NodeId>>);
+pub(super) struct ChosenProvider {
+    node: Mutex<Option<NodeId>>,
+    /// The number of the choice that has made that node's instance the active instance of its service; otherwise 0.
+    choice: AtomicU64,
+}
 
 impl ChosenProvider {
     fn get(&self) -> Option<NodeId> {
-        lock(&self.0).clone()
+        lock(&self.node).clone()
     }
 
     fn set(&self, provider: Option<NodeId>) {
-        *lock(&self.0) = provider;
+        *lock(&self.node) = provider;
     }
 }
 
 impl Clone for ChosenProvider {
     fn clone(&self) -> Self {
-        Self(Mutex::new(self.get()))
+        Self { node: Mutex::new(self.get()), choice: AtomicU64::new(self.choice.load(SeqCst)) }
     }
 }
 
@@ -40,6 +47,18 @@ impl Caller {
     /// Records that the call is no longer at any provider.
     pub fn unbind_provider(&self) {
         self.provider.set(None);
+        self.provider.choice.store(0, SeqCst);
+    }
+
+    /// Records that the call goes to the active instance of its service. The entry node numbers its choices from 1.
+    pub fn bind_choice(&self, serial: u64) {
+        self.provider.choice.store(serial, SeqCst);
+    }
+
+    /// What [`Self::bind_choice`] has recorded, while the call is at that instance.
+    pub fn bound_choice(&self) -> Option<u64> {
+        let serial = self.provider.choice.load(SeqCst);
+        if serial == 0 { None } else { Some(serial) }
     }
 }
 

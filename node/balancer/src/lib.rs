@@ -18,7 +18,9 @@
 //! | [`retry`] | the retry budget |
 //! | [`backlog`] | which waiting calls present a ticket, and where |
 //! | [`instance`] | what health checks mean for the calls and streams of an instance |
+//! | [`active`] | which instance is active, where only one may get calls |
 
+pub mod active;
 mod attempts;
 pub mod backlog;
 mod breaker;

@@ -139,6 +139,7 @@ impl NodeBuilder {
         //    services with UNAVAILABLE instead of UNIMPLEMENTED until it has met another node. A copy of a running host stops
         //    before its gossip starts.
         let data_plane = starting.build_data_plane(&ports, &state.known_signers, state.records).await;
+        state.active_instances.restore(&data_plane.registry);
         let become_visible = || {
             ports.port.open()?;
             is_visible.store(true, Ordering::Relaxed);
@@ -174,6 +175,7 @@ impl NodeBuilder {
         //    policy and the routes, and open the listeners.
         node.follow_signers(state.signers);
         node.remember_services(state.known_services);
+        node.follow_active_instances(state.active_instances);
         node.rotate_signers().await?;
         starting.serve_clients(&mut node, listeners, parked).await;
         Ok(node)

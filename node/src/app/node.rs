@@ -16,19 +16,27 @@ use crate::{
 };
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use p2p_auth::{token, token::SignerFile};
-use p2p_cluster::{enrol::CaRenewer, gossip::MemberSaver};
+use p2p_cluster::{
+    enrol::CaRenewer,
+    gossip::{MemberSaver, SharedExpectations},
+};
 use p2p_config::{Config, ConfigErrors, ReloadReport};
 use p2p_gossip::{engine::View, record::RecordRefusal};
 use p2p_peer::PeerPool;
-use p2p_proxy::{limit::Limits, registry::Registry};
+use p2p_proxy::{
+    limit::Limits,
+    registry::{Absence, ActiveInstancesFile, Registry},
+};
 use p2p_telemetry::Metrics;
 use p2p_transport::shutdown::Shutdown;
-use p2p_types::Role;
+use p2p_types::{NodeId, Role};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinHandle};
 
 /// Interval at which idle clients of the rate limits and idle connections to other nodes are dropped.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(20);
+/// Interval at which the registry learns of members that the view lacks.
+const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a start waits for the view to show this node.
 const OWN_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -144,6 +152,7 @@ impl Node {
         self.background.push(tokio::spawn(publish::follow_policy(self.handles.publisher.clone())));
         let Parts { local, registry, .. } = &self.handles.parts;
         tokio::join!(policy.started(), ready::cluster(&local.gossip, registry, policy, *wait));
+        registry.start_choosing();
     }
 
     /// Starts to serve clients.
@@ -170,6 +179,14 @@ impl Node {
     /// Starts to save the names of the cluster's services.
     pub(super) fn remember_services(&mut self, known: p2p_proxy::registry::KnownServices) {
         self.background.push(tokio::spawn(known.follow(self.handles.parts.registry.clone())));
+    }
+
+    /// Starts to save the active instances that this node chooses, and to look for their nodes.
+    pub(super) fn follow_active_instances(&mut self, file: ActiveInstancesFile) {
+        let Parts { local, registry, .. } = &self.handles.parts;
+        let expected = local.gossip.expected_members().clone();
+        self.background.push(tokio::spawn(file.follow(registry.clone())));
+        self.background.push(tokio::spawn(follow_absences(registry.clone(), expected)));
     }
 
     /// On a coordinator, creates and publishes the keys that sign access tokens, and starts to rotate them.
@@ -284,6 +301,25 @@ async fn follow_cluster(registry: Arc<Registry>, pool: Arc<PeerPool>, mut view: 
             return;
         }
     }
+}
+
+/// Tells the registry what has become of the nodes of active instances that the view lacks, as after a power cut of all hosts.
+async fn follow_absences(registry: Arc<Registry>, expected: Arc<SharedExpectations>) {
+    loop {
+        tokio::time::sleep(ABSENCE_INTERVAL).await;
+        if !expected.is_booting() {
+            registry.update_absences(|node| absence_of(node, &expected));
+        }
+    }
+}
+
+fn absence_of(node: &NodeId, expected: &SharedExpectations) -> Option<Absence> {
+    expected.with(|members, view| {
+        if view.members.contains_key(node) {
+            return None;
+        }
+        Some(if members.get(node).is_some() { Absence::Down } else { Absence::Dismissed })
+    })
 }
 
 async fn forget_idle(limits: Arc<Limits>, pool: Arc<PeerPool>) {

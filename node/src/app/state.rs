@@ -13,7 +13,10 @@ use p2p_cluster::{
 use p2p_config::{Config, SeedAddress};
 use p2p_identity::{AnchorsFile, IdentityFiles, start_mark};
 use p2p_persist::{GossipFile, PersistError, StateDirectory, WriteMetrics};
-use p2p_proxy::{registry::KnownServices, upstream::ServiceFile};
+use p2p_proxy::{
+    registry::{ActiveInstancesFile, KnownServices},
+    upstream::ServiceFile,
+};
 use p2p_types::unix::unix_now;
 use std::sync::Arc;
 
@@ -31,6 +34,7 @@ pub(super) struct StoredState {
     pub(super) rotation: RotationFile,
     pub(super) services: ServiceFile,
     pub(super) known_services: KnownServices,
+    pub(super) active_instances: ActiveInstancesFile,
     pub(super) policy: PolicyFile,
     pub(super) taken_ports: TakenPorts,
     pub(super) writes: WriteMetrics,
@@ -77,6 +81,7 @@ pub(super) fn open(config: &Config) -> Result<StoredState, StartError> {
         rotation,
         services,
         known_services: KnownServices::load(&directory)?,
+        active_instances: ActiveInstancesFile::load(&directory)?,
         policy: PolicyFile::load(&directory)?,
         taken_ports: TakenPorts::load(&directory)?,
         writes,

@@ -208,7 +208,7 @@ fn targets(gossip: &Gossip, own: &NodeId, method: &Method, filter: &Filter) -> V
                 continue;
             }
             if node == own {
-                if method.local.is_some()
+                if method.local_at_entry().is_some()
                     && let Some(address) = member.address
                 {
                     targets.push(Arc::new(Endpoint::new(node.clone(), address)));

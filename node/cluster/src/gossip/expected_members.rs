@@ -75,6 +75,11 @@ impl SharedExpectations {
         computed.valid = 0..0;
     }
 
+    /// Whether this node has started so recently that a member which it has not heard from may still be booting.
+    pub fn is_booting(&self) -> bool {
+        self.started.elapsed() < BOOT_GRACE
+    }
+
     /// Lets `read` use the current list, with the view that it follows.
     pub fn with<T>(&self, read: impl FnOnce(&Expectations, &View) -> T) -> T {
         let computed = self.current();
@@ -86,7 +91,7 @@ impl SharedExpectations {
         let mut computed = lock(&self.computed);
         let view = self.view.borrow().clone();
         let revocations_version = self.revocations.version();
-        let is_booting = self.started.elapsed() < BOOT_GRACE;
+        let is_booting = self.is_booting();
         let now = unix_ms();
         if Arc::ptr_eq(&computed.view, &view)
             && computed.revocations_version == revocations_version

@@ -50,7 +50,7 @@ mod too_old;
 mod zones;
 
 pub use command::{Enforced, RevokeRequest};
-pub(crate) use expected_members::SharedExpectations;
+pub use expected_members::SharedExpectations;
 pub use handle::{Gossip, PolicyStatus};
 pub use keyring::NodeKeyring;
 pub use memory::MemberSaver;

@@ -71,6 +71,7 @@ impl Method {
             providers: Arc::new(providers),
             protocol: self.protocol,
             tries_closed_ports: true,
+            active: self.active.clone(),
             ..Self::new(self.info.clone(), self.access, self.metrics.clone())
         })
     }

@@ -331,6 +331,12 @@ impl Registry {
     /// The error for a method without endpoints, which says what keeps each provider from serving.
     #[cold]
     pub(crate) fn no_provider(&self, path: &MethodPath) -> Fault {
+        if let Some(method) = self.find(path.as_wire())
+            && let Some(route) = &method.active
+            && let Some(refusal) = &route.refusal
+        {
+            return unavailable(path, refusal);
+        }
         let view = self.cluster();
         let publishers = self.most_specific_publishers(&view, path.service()).unwrap_or_default();
         if publishers.is_empty() {

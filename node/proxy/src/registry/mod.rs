@@ -7,8 +7,11 @@
 //! A path is looked up among the methods that providers describe, then by its service and its packages (`undescribed`).
 //! `precedence` says which providers get calls, by the policy and if names and patterns overlap; `overruled` reports the other
 //! providers. `closed_ports` has what a TCP connection tries if it finds no provider.
+//!
+//! `active` leaves a service with `one_active` a single instance.
 //! `together` names the instances of a service that are healthy at the same time.
 
+mod active;
 mod ages;
 mod clash;
 mod closed_ports;
@@ -31,6 +34,8 @@ mod undescribed;
 mod upkeep;
 
 pub use crate::endpoint::{Endpoint, EndpointSnapshot};
+pub(crate) use active::ActiveRoute;
+pub use active::{Absence, ActiveChange, ActiveInstance, ActiveInstancesFile};
 pub use known::KnownServices;
 pub(crate) use known::names;
 pub(crate) use metrics::MethodMetrics;
@@ -61,7 +66,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
 };
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use upkeep::{Inputs, Upkeep};
 
 /// The services of a node, by name.
@@ -90,6 +95,9 @@ pub struct Registry {
     remembered: ArcSwap<known::Remembered>,
     /// The calls that wait for a restarting provider.
     waiting_calls: GuardCount,
+    /// The active instances as of the current table, for readers that must not wait for a rebuild.
+    choices: watch::Sender<active::ChoicesByService>,
+    active_changed: broadcast::Sender<ActiveChange>,
     updated: watch::Sender<()>,
     local_changed: watch::Sender<()>,
     schemas: SchemaCache,
@@ -111,6 +119,8 @@ impl Registry {
             policy: ArcSwapOption::empty(),
             remembered: ArcSwap::default(),
             waiting_calls: GuardCount::default(),
+            choices: watch::Sender::new(BTreeMap::new()),
+            active_changed: broadcast::Sender::new(active::CHANGES_MAX),
             updated: watch::Sender::new(()),
             local_changed: watch::Sender::new(()),
             schemas: SchemaCache::default(),
@@ -277,6 +287,7 @@ impl Registry {
             on_lan: self.on_lan.load_full(),
         };
         upkeep.update(&self.node, inputs, &self.metrics, |table| self.table.store(table));
+        self.publish_choices(&mut upkeep.choices);
         self.updated.send_replace(());
     }
 

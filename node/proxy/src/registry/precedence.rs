@@ -111,6 +111,11 @@ impl<'a> Precedence<'a> {
         self.winners.get(name).or_else(|| packages(name).find_map(of_package)).map_or(&[], Vec::as_slice)
     }
 
+    /// The winning records for `name`, if it has an entry of its own rather than that of a pattern.
+    pub(super) fn own_winners(&self, name: &str) -> &[Published<'a>] {
+        self.winners.get(name).map_or(&[], Vec::as_slice)
+    }
+
     /// Returns a test of whether a record of a node is a winner. The record of a pattern always passes: it has no methods, and
     /// may win for a part of the pattern.
     pub(super) fn winner_test(&self) -> impl Fn(&NodeId, &ServiceRecord) -> bool {

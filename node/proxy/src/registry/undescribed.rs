@@ -54,6 +54,13 @@ impl Undescribed {
         }
     }
 
+    pub(super) fn own_mut(&mut self, name: &ServiceName) -> Option<&mut Method> {
+        match name.package_pattern() {
+            Some(package) => self.packages.get_mut(package)?.as_mut(),
+            None => self.services.get_mut(name.as_str())?.as_mut(),
+        }
+    }
+
     pub(super) fn copy_entry(&mut self, other: &Self, name: &ServiceName) {
         match name.package_pattern() {
             Some(package) => copy_value(&mut self.packages, &other.packages, package),

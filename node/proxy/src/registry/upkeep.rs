@@ -3,6 +3,7 @@
 
 use super::{
     LocalServices, Table,
+    active::Choices,
     metrics::RequestMetrics,
     precedence::packages,
     table::{BuildContext, Key, RemoteService},
@@ -78,6 +79,8 @@ pub(super) struct Upkeep {
     tables: Snapshots<Table>,
     /// The other members that publish each name, unless they are evicted.
     publishers: BTreeMap<ServiceName, BTreeSet<NodeId>>,
+    /// The active instances. Unlike the rest of the table, they depend on earlier inputs.
+    pub(super) choices: Choices,
 }
 
 impl Upkeep {
@@ -140,8 +143,9 @@ impl Upkeep {
         let now = self.inputs.clone();
         let mut affected = AffectedEntries::default();
         let mut is_local_changed = !Arc::ptr_eq(&before.local, &now.local);
-        // 1. A member has changed: its services.
+        // 1. A member has changed: its services, and those whose active instance was there.
         for change in now.view.changes(&before.view) {
+            affected.names.extend(self.choices.active_at(change.node));
             let are_facts_same = change.before.map(|member| routing_facts(member))
                 == change.now.map(|member| routing_facts(member));
             if change.node == here {
@@ -176,6 +180,8 @@ impl Upkeep {
         if has_moved || is_policy_changed {
             affected.names.extend(self.all_names().chain(names_in_policy(before.policy.as_deref())));
         }
+        // 6. The node has started, or knows more of a missing member: the services with one active instance.
+        affected.names.extend(self.choices.take_due());
         self.add_names_below_patterns(&mut affected);
         affected
     }
@@ -233,7 +239,7 @@ impl Upkeep {
         AffectedEntries { nodes, mut names }: AffectedEntries,
         metrics: &RequestMetrics,
     ) -> bool {
-        let Self { inputs, tables, publishers } = self;
+        let Self { inputs, tables, publishers, choices } = self;
         if !nodes.is_empty() {
             let table = tables.edit(nodes.iter().cloned().map(Key::Node));
             for node in &nodes {
@@ -265,7 +271,7 @@ impl Upkeep {
             }
         }
         let table = tables.edit(names.iter().cloned().map(Key::Service));
-        let partial_table = Table::build(&BuildContext {
+        let context = BuildContext {
             here,
             inputs,
             names: &names,
@@ -273,7 +279,8 @@ impl Upkeep {
             published,
             before: table,
             metrics,
-        });
+        };
+        let partial_table = Table::build(&context, choices);
         let are_methods_same = names.iter().all(|name| table.has_same_methods(&partial_table, name));
         for name in names {
             table.copy_entry(&partial_table, &Key::Service(name));

@@ -94,12 +94,14 @@ impl<'a> Endpoints<'a> {
 
     /// All endpoints that take a call of `method` that names no node.
     pub(super) fn of(method: &'a Method, side: Side) -> Self {
-        // A draining service still serves calls from nodes that do not know yet that it is draining.
-        let is_here = method.local.is_some() || (side == Side::Provider && method.draining.is_some());
-        let local = if is_here { &method.instances[..] } else { &[] };
         match side {
-            Side::Entry => Self { local, remote: &method.providers, near: method.near, ..Self::default() },
-            Side::Provider => Self { local, ..Self::default() },
+            Side::Entry => {
+                let local = method.instances_at_entry();
+                Self { local, remote: &method.providers, near: method.near, ..Self::default() }
+            }
+            // A draining service still serves calls from nodes that do not know yet that it is draining.
+            Side::Provider if method.is_here() => Self { local: &method.instances, ..Self::default() },
+            Side::Provider => Self::default(),
         }
     }
 

@@ -82,13 +82,20 @@ fn explain_idle(
     existing_rows: &[ExplainedEndpoint],
 ) -> Vec<ExplainedEndpoint> {
     let mut rows = Vec::new();
+    let has_one_active = registry.has_one_active(path.service());
     for (node, member) in &registry.members().members {
         let Some(record) = member.records.services.get(path.service()) else { continue };
         let mut add = |name: &str, state: ServiceState| {
             if has_row(existing_rows, node.as_str(), name) {
                 return;
             }
-            let reason = if member.may_serve() { idle_reason(state) } else { "its node is down or has left" };
+            let reason = if !member.may_serve() {
+                "its node is down or has left"
+            } else if has_one_active && state == ServiceState::Serving {
+                "it is not the active instance"
+            } else {
+                idle_reason(state)
+            };
             rows.push(unchosen(node.as_str(), name, reason.to_owned()));
         };
         if record.instances.is_empty() {

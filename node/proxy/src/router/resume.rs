@@ -53,12 +53,14 @@ pub(super) fn connection_guard(registry: &Registry, instance: &TcpInstance) -> O
 pub(super) fn here(
     router: &Router,
     method: &Method,
+    caller: &Caller,
     instance: &TcpInstance,
     (parked, connection_guard): (Parked, ConnectionGuard),
     mut request: Box<Request<Body>>,
 ) -> Result<Response<Body>, Fault> {
     let removed = || Fault::new(Reason::NotFound, "the instance of this connection was removed");
     let endpoint = endpoint_of(&router.registry, instance).ok_or_else(removed)?;
+    router.check_resumed_is_active(method, caller, &endpoint, request.headers_mut())?;
     let name = endpoint.upstream().and_then(|upstream| upstream.instance());
     if let Some(tracked_call) = request.extensions_mut().remove::<Arc<TrackedCall>>() {
         tracked_call.record_attempt(router.registry.node(), name);

@@ -215,6 +215,7 @@ impl UnaryCall<'_> {
         tokio::select! {
             Some(fault) = OptionFuture::from(idle) => fault,
             Some(fault) = OptionFuture::from(router.auth.cancellation(caller)) => fault,
+            Some(fault) = OptionFuture::from(router.active_instance_end(method, caller)) => fault,
             // A gRPC call outlasts a reload of `access`.
             fault = router.auth.wait_for_denial(caller, &method.info.path, Recheck::OnNewPolicy) => fault,
         }

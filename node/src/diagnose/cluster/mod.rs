@@ -26,7 +26,7 @@ pub use members::{
     cut_off, has_provider, of_broken_names, of_busy_name, of_closed_port, of_dropped_data, of_listener,
     of_members, of_names_on_loopback, of_refused_connections, of_unopened_listener,
 };
-pub(crate) use one_active::{Providers, of_one_active_services, of_unexpected_overlap};
+pub(crate) use one_active::{Providers, of_one_active_services, of_unexpected_overlap, remove_switchovers};
 
 use p2p_policy::Policy;
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, StatsRow};

@@ -2,12 +2,14 @@
 
 use super::FindingKind;
 use crate::diagnose::{advice, versions};
-use p2p_proto::v1::{Finding, NodeInfo, ServiceRecord};
+use p2p_proto::v1::{Finding, NodeInfo, ServiceRecord, StatsRow};
 use p2p_types::advice::first_few;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of instances for which a fix spells out the command.
 const COMMANDS_MAX: usize = 3;
+/// How long a switchover may leave a service without an active instance before that is a finding.
+const SWITCHOVER_SECONDS: u64 = 15;
 const SET_ONE_ACTIVE: &str = "set `one_active: true` in `services`, or register it again with --one-active";
 
 /// The records of one service, by the nodes that are alive and may provide it.
@@ -29,6 +31,27 @@ pub(crate) fn of_one_active_services(
         findings.extend(undeclared_at(service, providers, &old_nodes));
     }
     findings
+}
+
+/// Removes the `findings` that every switchover of the `services` causes: the old primary must stop before the new primary starts,
+/// so that no instance serves for a moment. Failed calls are still reported.
+pub(crate) fn remove_switchovers(
+    findings: &mut Vec<Finding>,
+    services: &BTreeMap<&str, Providers<'_>>,
+    rows: &[StatsRow],
+) {
+    let mut switching = BTreeSet::new();
+    for row in rows {
+        let has_just_stopped = row.state_seconds.is_some_and(|seconds| seconds < SWITCHOVER_SECONDS);
+        if has_just_stopped && services.contains_key(row.service.as_str()) {
+            switching.insert(row.service.as_str());
+        }
+    }
+    findings.retain(|finding| {
+        let kind = FindingKind::named(&finding.check);
+        let is_expected = matches!(kind, Some(FindingKind::NoProvider | FindingKind::InstanceFailing));
+        !is_expected || !switching.contains(finding.service.as_str())
+    });
 }
 
 fn node_of(instance: &str) -> &str {
@@ -182,5 +205,17 @@ mod tests {
             ]
         );
         assert_eq!(findings(&records[1..], &members), []);
+    }
+
+    #[test]
+    fn only_a_brief_outage_of_a_one_active_service_is_taken_for_a_switchover() {
+        let remaining = |service: &str, seconds| {
+            let kinds = [FindingKind::NoProvider, FindingKind::InstanceFailing, FindingKind::ServiceFailing];
+            let mut findings = kinds.map(|kind| kind.of_service(service, String::new(), "", String::new())).to_vec();
+            let row = StatsRow { service: service.to_owned(), state_seconds: Some(seconds), ..StatsRow::default() };
+            remove_switchovers(&mut findings, &BTreeMap::from([("db", Providers::new())]), &[row]);
+            findings.len()
+        };
+        assert_eq!([remaining("db", 14), remaining("db", 15), remaining("cache", 0)], [1, 3, 3]);
     }
 }

@@ -186,7 +186,9 @@ impl Statistics {
                     let services = one_active_services(&view, &self.services.registry);
                     reported.extend(findings::of_one_active_services(&services, &nodes));
                     let policy = self.auth.cluster_policy().policy().cloned().unwrap_or_default();
-                    findings::of_cluster(&nodes, &rows, &admitted, &policy, reported, now)
+                    let mut all = findings::of_cluster(&nodes, &rows, &admitted, &policy, reported, now);
+                    findings::remove_switchovers(&mut all, &services, &rows);
+                    all
                 }
             };
         findings::mark_services_without_provider(&mut rows, &findings);

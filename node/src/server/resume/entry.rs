@@ -252,7 +252,12 @@ impl<'a> Client<'a> {
                 delay = (2 * delay).clamp(FIRST_DELAY, LONGEST_DELAY);
             }
         };
-        let claimed = timeout_at(parked.expires, claim).await;
+        let replaced = self.stack.registry.await_active_elsewhere(self.path.service(), provider);
+        let claimed = tokio::select! {
+            biased;
+            () = replaced, if parked.id.is_some() => return Err(cannot_resume("another instance is active now")),
+            claimed = timeout_at(parked.expires, claim) => claimed,
+        };
         claimed
             .unwrap_or_else(|_| Err(cannot_resume(&format!("after {} s, {reason}", PARK_TIMEOUT.as_secs()))))
     }

@@ -214,6 +214,7 @@ impl Parking {
         }
         let response = self.router.resume_here(
             method,
+            caller,
             &parked_end.end.instance,
             (parked_end.socket, connection_guard),
             request,

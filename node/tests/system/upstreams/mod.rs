@@ -15,6 +15,7 @@
 //! | `credentials` `client_certificates` `timeouts` | a service's own authentication; its own timeouts |
 //! | `insight` | statistics, taps and the access log; `scripts/e2e/test_service_stats.py` adds the commands and the page |
 //! | `listeners` `tcp` | ports without TLS, namespaces; TCP services |
+//! | `active_instance` | services with `one_active`: failovers, and a second primary |
 //! | `http_services` | HTTP requests from the router to their servers |
 //! | `policy` | the cluster's policy: workloads, rules, routes, and nodes that lack it |
 //! | `defaults` | who may make a call that no rule lists, and whose forwarded certificates are trusted |
@@ -25,6 +26,7 @@
 //! | `hostile` `liars` | processes that send nonsense, hang, hang up or lie: a precise status, and a counter |
 //! | `collector` `traces` | a trace collector; one trace across nodes and processes |
 
+mod active_instance;
 mod backpressure;
 mod balance;
 mod calls;

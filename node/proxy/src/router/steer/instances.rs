@@ -90,7 +90,9 @@ impl<'a> Instances<'a> {
                 add(Location::Endpoint(index), here, DeclaredInstance::of_process(method, endpoint, local));
             } else {
                 for instance in DeclaredInstance::at_peer(endpoint, view) {
-                    add(Location::Endpoint(index), &endpoint.node, instance);
+                    if method.active.as_ref().is_none_or(|active| active.has_name(instance.name)) {
+                        add(Location::Endpoint(index), &endpoint.node, instance);
+                    }
                 }
             }
         }
@@ -105,7 +107,7 @@ impl<'a> DeclaredInstance<'a> {
 
     /// The service inside this node, if that serves `method`.
     fn in_process(method: &Method, local: &'a LocalServices) -> Option<Self> {
-        let Some(LocalProvider::InProcess(_)) = method.local else { return None };
+        let Some(LocalProvider::InProcess(_)) = method.local_at_entry() else { return None };
         let service = local.get(method.info.path.service());
         Some(Self::unnamed(service.map_or(&NO_LABELS, |service| &service.labels)))
     }
