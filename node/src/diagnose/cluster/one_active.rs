@@ -211,8 +211,10 @@ mod tests {
     fn only_a_brief_outage_of_a_one_active_service_is_taken_for_a_switchover() {
         let remaining = |service: &str, seconds| {
             let kinds = [FindingKind::NoProvider, FindingKind::InstanceFailing, FindingKind::ServiceFailing];
-            let mut findings = kinds.map(|kind| kind.of_service(service, String::new(), "", String::new())).to_vec();
-            let row = StatsRow { service: service.to_owned(), state_seconds: Some(seconds), ..StatsRow::default() };
+            let mut findings =
+                kinds.map(|kind| kind.of_service(service, String::new(), "", String::new())).to_vec();
+            let row =
+                StatsRow { service: service.to_owned(), state_seconds: Some(seconds), ..StatsRow::default() };
             remove_switchovers(&mut findings, &BTreeMap::from([("db", Providers::new())]), &[row]);
             findings.len()
         };
