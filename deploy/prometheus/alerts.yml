@@ -22,7 +22,7 @@ groups:
         expr: max by (cluster_id, service) (p2p_findings{kind="split_brain"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: Several instances of {{ $labels.service }} in {{ $labels.cluster_id }} are healthy, but only one may be active
+          summary: "{{ $labels.service }} in {{ $labels.cluster_id }} has had two primaries at once"
           action: Keep the instance with the latest writes, and drain the stale one. `p2pctl doctor` prints the command.
           runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2psplitbrain
 

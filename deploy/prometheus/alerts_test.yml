@@ -399,7 +399,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster_id: shop, service: db, severity: critical }
             exp_annotations:
-              summary: "Several instances of db in shop are healthy, but only one may be active"
+              summary: "db in shop has had two primaries at once"
               action: "Keep the instance with the latest writes, and drain the stale one. `p2pctl doctor` prints the command."
               runbook_url: file:///usr/share/doc/p2p-node/docs/alerts.md#p2psplitbrain
 

@@ -197,7 +197,9 @@ def test_pools_move_to_the_new_primary_and_stay_when_the_old_one_returns(postgre
         shop.await_writes(new)
 
     rebuild = block("Create the standby", "sh skip").replace("db-2", "db-1").replace("db.orders-1", "db.orders-2")
+    old.run("p2pctl services drain db.orders")
     shop.follow(rebuild)
+    old.run("p2pctl services enable db.orders")
     await_replication(new, old)
     wait_for(lambda: shop.severity("split_brain") is None, "the finding ends", interval=1)
     for client in shop.clients:
@@ -214,10 +216,13 @@ def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(post
     stack.callback(done.set)
 
     def collect_findings():
-        seen = set()
+        seen, previous = set(), set()
         while not done.wait(0.5):
             findings = json.loads(shop.coordinator.get("/health?stats"))["stats"]["findings"]
-            seen |= {(finding["check"], finding["subject"]) for finding in findings}
+            current = {(finding["check"], finding["subject"]) for finding in findings}
+            # Between `enable` and its first check, the only instance of db.orders-1 is no provider.
+            seen |= current - ({("no_provider", "db.orders-1")} - previous)
+            previous = current
         return seen
 
     start = time.monotonic()

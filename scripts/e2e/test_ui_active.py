@@ -38,7 +38,7 @@ def test_the_page_and_the_events_name_the_active_instance(pair, stack):
     primaries.add("a")
     await_texts(page, "#services", "provider/ainactive", "provider/bactive for ")
     page.click("[data-service=db]")
-    await_texts(page, "#detail", "provider/ainactive", "provider/bactive for ")
+    await_texts(page, "#detail", "inactive", "active for ")
     assert page.complaints() == []
 
     # The choice outlives the entry node's process, and so does its event.

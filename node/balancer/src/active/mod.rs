@@ -147,6 +147,17 @@ pub enum Decision {
     OnlyRivals(Vec<InstanceId>),
 }
 
+/// Drops a `choice` from before a restart if the node may have missed a failover: the active instance is healthy, but so is
+/// another that was no rival. The active instance may then be the old primary.
+pub fn drop_if_contested(choice: &mut Option<Choice>, observation: &Observation) {
+    let Some(stored) = choice else { return };
+    let healthy = observation.healthy();
+    let has_newcomer = healthy.iter().any(|other| *other != stored.active && !stored.rivals.contains(other));
+    if has_newcomer && healthy.contains(&stored.active) {
+        *choice = None;
+    }
+}
+
 /// Brings `choice` up to date with `observation`.
 ///
 /// 1. The active instance stays while it is healthy, and while nothing is known of it.

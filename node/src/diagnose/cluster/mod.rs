@@ -26,7 +26,9 @@ pub use members::{
     cut_off, has_provider, of_broken_names, of_busy_name, of_closed_port, of_dropped_data, of_listener,
     of_members, of_names_on_loopback, of_refused_connections, of_unopened_listener,
 };
-pub(crate) use one_active::{Providers, of_one_active_services, of_unexpected_overlap, remove_switchovers};
+pub(crate) use one_active::{
+    Providers, of_one_active_services, of_refused_rival, of_unexpected_overlap, remove_switchovers,
+};
 
 use p2p_policy::Policy;
 use p2p_proto::v1::{Finding, MemberState, NodeInfo, StatsRow};
@@ -49,7 +51,7 @@ const CRITICAL: &str = "critical";
 pub enum FindingKind {
     /// The reporting node reaches no other member.
     CutOff,
-    /// Several instances of a service with `one_active` stay healthy.
+    /// Several instances of a service with `one_active` stay healthy, or a node does not trust the instance that is left.
     SplitBrain,
     /// No instance of a service serves.
     NoProvider,
@@ -181,6 +183,7 @@ impl FindingKind {
         matches!(
             self,
             Self::NodeImpaired
+                | Self::SplitBrain
                 | Self::ListenerDropsData
                 | Self::ListenerRefuses
                 | Self::ListenerWithoutService

@@ -131,6 +131,17 @@ fn undeclared_at(service: &str, providers: &Providers<'_>, old_nodes: &[&str]) -
     ))
 }
 
+/// What `node` reports if its active instance of `service` is out, and it does not trust the healthy instance. `reason` names both.
+pub(crate) fn of_refused_rival(node: &str, service: &str, reason: String) -> Finding {
+    let finding = FindingKind::SplitBrain.finding(
+        node,
+        format!("it sends the calls of {service} to no instance"),
+        "these calls fail, because the healthy instance has been a primary beside the active instance",
+        reason,
+    );
+    Finding { service: service.to_owned(), ..finding }
+}
+
 /// What `node` reports if a fencing health URL that used to pass on one instance at a time now passes on these `instances`.
 pub(crate) fn of_unexpected_overlap(node: &str, service: &str, instances: &[String]) -> Finding {
     let finding = FindingKind::OneActiveMissing.finding(

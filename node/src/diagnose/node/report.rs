@@ -41,6 +41,9 @@ impl OwnReport {
         for (service, instances) in self.policy.registry.unexpected_overlaps() {
             own_findings.push(findings::of_unexpected_overlap(here, service.as_str(), &instances));
         }
+        for (service, reason) in self.policy.registry.refused_rivals() {
+            own_findings.push(findings::of_refused_rival(here, service.as_str(), reason));
+        }
         own_findings.extend(self.policy.findings());
         own_findings.extend(self.listener_findings(&view));
         findings::reported_by(here, &own_findings)

@@ -39,6 +39,19 @@ fn a_dead_primary_that_seemed_healthy_is_replaced_and_becomes_a_rival() {
 }
 
 #[test]
+fn a_stored_choice_is_dropped_only_if_a_failover_may_have_been_missed() {
+    let after_restart = |stored: Choice, statuses: &[Status]| {
+        let mut choice = Some(stored);
+        drop_if_contested(&mut choice, &observation(statuses, &[]));
+        choice
+    };
+    assert_eq!(after_restart(choice_of(0, &[]), &[Healthy, Healthy]), None);
+    assert_eq!(after_restart(choice_of(1, &[0]), &[Healthy, Healthy]), Some(choice_of(1, &[0])));
+    assert_eq!(after_restart(choice_of(0, &[]), &[Healthy, Failing]), Some(choice_of(0, &[])));
+    assert_eq!(after_restart(choice_of(0, &[]), &[Away, Healthy]), Some(choice_of(0, &[])));
+}
+
+#[test]
 fn only_an_operator_makes_a_rival_active() {
     let mut choice = Some(choice_of(0, &[]));
     decide(&mut choice, &observation(&[Healthy, Healthy], &[0, 1]));

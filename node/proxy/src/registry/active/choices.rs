@@ -2,7 +2,7 @@
 
 use super::{Absence, ActiveChange, ActiveInstance, observe::Members};
 use crate::registry::{precedence::Published, table::BuildContext};
-use p2p_balancer::active::{Choice, Decision, InstanceId, Observation, Status, decide};
+use p2p_balancer::active::{Choice, Decision, InstanceId, Observation, Status, decide, drop_if_contested};
 use p2p_types::{NodeId, ServiceName};
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -22,10 +22,21 @@ pub(in crate::registry) struct ServiceChoice {
     pub(super) serial: u64,
     /// Why no instance takes over, although one may be healthy.
     pub(super) refusal: Option<String>,
+    /// Whether the only healthy instances are rivals, so that calls are refused until an operator decides.
+    pub(super) needs_operator: bool,
+    /// Whether the choice stems from an earlier process, and nothing is known of its instance yet.
+    is_unconfirmed: bool,
 }
 
 impl ServiceChoice {
-    const UNDECIDED: Self = Self { choice: None, since: SystemTime::UNIX_EPOCH, serial: 0, refusal: None };
+    const UNDECIDED: Self = Self {
+        choice: None,
+        since: SystemTime::UNIX_EPOCH,
+        serial: 0,
+        refusal: None,
+        needs_operator: false,
+        is_unconfirmed: false,
+    };
 
     pub(super) fn active(&self) -> Option<&InstanceId> {
         self.choice.as_ref().map(|choice| &choice.active)
@@ -57,7 +68,13 @@ impl Choices {
     /// Adopts a choice that an earlier process has made.
     pub(super) fn restore(&mut self, service: ServiceName, choice: Choice, since: SystemTime) {
         self.last_serial += 1;
-        let restored = ServiceChoice { choice: Some(choice), since, serial: self.last_serial, refusal: None };
+        let restored = ServiceChoice {
+            choice: Some(choice),
+            since,
+            serial: self.last_serial,
+            is_unconfirmed: true,
+            ..ServiceChoice::UNDECIDED
+        };
         self.by_service.insert(service, restored);
         self.is_unpublished = true;
         self.is_review_due = true;
@@ -127,6 +144,11 @@ impl Choices {
 
         let members = Members { here: context.here, view: &context.inputs.view, absences: &self.absences };
         let observation = members.observe(winners, before.choice.as_ref());
+        if after.is_unconfirmed {
+            drop_if_contested(&mut after.choice, &observation);
+            after.is_unconfirmed =
+                after.active().is_some_and(|active| observation.status(active) == Status::Unknown);
+        }
         let decision = decide(&mut after.choice, &observation);
         if !is_declared && !may_declare_unseen(&after, winners, &observation) {
             self.by_service.remove(service);
@@ -135,6 +157,7 @@ impl Choices {
         }
 
         after.refusal = refusal(service, &after, &decision, &observation);
+        after.needs_operator = matches!(decision, Decision::OnlyRivals(_));
         if decision == Decision::Changed {
             self.last_serial += 1;
             after.serial = self.last_serial;
@@ -203,7 +226,7 @@ fn refusal(
             Some(format!("its active instance {active} {}", Status::Unknown.as_str()))
         }
         Decision::Ambiguous(healthy) => Some(format!(
-            "only one instance may be active, but {} are healthy; stop the stale one, or run `p2pctl services drain {service} --node NODE` for it",
+            "only one instance may be active, but {} are healthy; stop the stale one, or let an admin run `p2pctl services drain {service} --node NODE` for it",
             list(healthy)
         )),
         Decision::OnlyRivals(rivals) => {
@@ -215,7 +238,7 @@ fn refusal(
                 drain_command(service, active)
             };
             Some(format!(
-                "its active instance {active} {}, and {} may be a stale primary; to give up {active}, run {remedy}",
+                "its active instance {active} {}, and {} may be a stale primary; to give up {active}, an admin runs {remedy}",
                 status.as_str(),
                 list(rivals)
             ))

@@ -76,6 +76,20 @@ impl Registry {
         self.choice_of(service).is_some()
     }
 
+    /// The services whose calls this node refuses although an instance is healthy, because it may be a stale primary. Each has the
+    /// reason, which names the remedy.
+    pub fn refused_rivals(&self) -> Vec<(ServiceName, String)> {
+        let mut refused = Vec::new();
+        for (service, state) in self.choices.borrow().iter() {
+            if state.needs_operator
+                && let Some(reason) = &state.refusal
+            {
+                refused.push((service.clone(), reason.clone()));
+            }
+        }
+        refused
+    }
+
     /// Notifies of each change of an active instance, once it is in the table.
     pub fn active_changes(&self) -> broadcast::Receiver<ActiveChange> {
         self.active_changed.subscribe()

@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 const NAMED_MAX: usize = 5;
 
 /// A warning that names the other nodes which provide `name` already: they may run another deployment of the same software.
-/// If the policy lists this node as a provider, an admin has already decided that it shares the calls.
+/// If the policy lists this node as a provider, an admin has already decided that it shares the calls. With `one_active`, no calls are shared.
 pub(super) fn other_providers_warning(registry: &Registry, name: &ServiceName) -> Option<String> {
-    if registry.is_listed_provider(name.as_str()) {
+    if registry.is_listed_provider(name.as_str()) || registry.has_one_active(name.as_str()) {
         return None;
     }
     let view = registry.cluster();
