@@ -6,13 +6,13 @@
 //! | file | contents |
 //! |---|---|
 //! | `lib` | two functions of glibc, which neither `nix` nor `rustix` wraps; `node/src/app/trim.rs` decides when to trim |
-//! | `linux` | the SYN and the state of a connection, a socket's namespace, and whether a file has a writer |
+//! | `linux` | the SYN and the state of a connection, a socket's namespace, whether a file has a writer, and a child's end with its parent |
 //! | `split` | the daemon's global allocator |
 
 mod linux;
 mod split;
 
-pub use linux::{has_writer, network_namespace_of, set_save_syn, take_saved_syn, tcp_info};
+pub use linux::{has_writer, kill_with_this_thread, network_namespace_of, set_save_syn, take_saved_syn, tcp_info};
 pub use split::SplitAllocator;
 
 use std::sync::OnceLock;

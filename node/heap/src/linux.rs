@@ -5,6 +5,7 @@ use std::{
     fs::File,
     io,
     os::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd},
+    process::Command,
 };
 
 const IPPROTO_TCP: c_int = 6;
@@ -107,4 +108,50 @@ pub fn has_writer(file: File) -> bool {
         fcntl(file.as_raw_fd(), F_SETLEASE, F_RDLCK)
     };
     result != 0 && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock
+}
+
+/// Makes the kernel kill the process of `command` when the thread that spawns it ends, even by SIGKILL. So spawn it on the main
+/// thread. The process's own children are not killed, and neither is a set-user-ID program such as sudo.
+#[cfg(target_os = "linux")]
+pub fn kill_with_this_thread(command: &mut Command) {
+    use std::os::unix::process::{CommandExt as _, parent_id};
+    const PR_SET_PDEATHSIG: c_int = 1;
+    const SIGKILL: c_ulong = 9;
+    // SAFETY: this is the signature in prctl(2).
+    unsafe extern "C" {
+        fn prctl(option: c_int, ...) -> c_int;
+    }
+
+    let parent = std::process::id();
+    let request_signal = move || {
+        // SAFETY: this option takes one integer.
+        if unsafe { prctl(PR_SET_PDEATHSIG, SIGKILL) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // A parent that has ended since the fork causes no signal.
+        if parent_id() != parent {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(())
+    };
+    // SAFETY: between fork and exec, the closure only makes two system calls. It neither allocates nor locks.
+    unsafe { command.pre_exec(request_signal) };
+}
+
+/// Does nothing, since only Linux ends a process with its parent.
+#[cfg(not(target_os = "linux"))]
+pub fn kill_with_this_thread(_command: &mut Command) {}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use std::{os::unix::process::ExitStatusExt as _, thread};
+
+    #[test]
+    fn a_child_is_killed_with_the_thread_that_has_spawned_it() {
+        let mut command = Command::new("sleep");
+        kill_with_this_thread(command.arg("20"));
+        let mut child = thread::spawn(move || command.spawn()).join().unwrap().unwrap();
+        assert_eq!(child.wait().unwrap().signal(), Some(9));
+    }
 }

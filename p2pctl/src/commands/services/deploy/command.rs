@@ -112,6 +112,9 @@ pub(super) fn start(
     if output.format().is_structured() {
         command.stdout(io::stderr());
     }
+    // The drain lapses once p2pctl is killed, so the command could restart a server that has calls again. Verbs run on the main
+    // thread, which ends only with p2pctl.
+    p2p_heap::kill_with_this_thread(command.as_std_mut());
     let child = command.spawn().map_err(|error| cannot_run(program, error))?;
     Ok(RunningCommand { child, command_line: printable(&command_line(argv)) })
 }
