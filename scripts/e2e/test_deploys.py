@@ -8,7 +8,9 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,11 +18,22 @@ import pytest
 from harness.process import TIMEOUT, wait_for
 
 from .support.fleet import POLICY, Fleet
+from .support.server import serve_http
+from .support.web_client import get
+
+# Writes its process id, and runs until the test removes that file.
+HOLD = ["sh", "-c", "echo $$ >pid.new; mv pid.new pid; while [ -e pid ]; do sleep 0.1; done"]
 
 
 @pytest.fixture
 def fleet(new_cluster, stack):
     return Fleet(new_cluster, stack)
+
+
+def start_held_deploy(fleet, *flags, at="c"):
+    deploy = fleet.cluster.run("deploy", fleet.line(*flags, command=HOLD, at=at))
+    wait_for(Path("pid").exists, "the command runs")
+    return deploy
 
 
 def test_no_call_fails_with_a_good_release_a_leftover_drain_or_a_broken_release(new_cluster, stack):
@@ -198,6 +211,11 @@ def test_no_host_is_drained_with_a_token_that_is_about_to_expire(fleet):
         assert "Nothing was changed" in deploy("5m", flag)
     assert "Deployed: a\nFailed or interrupted: none\nUntouched: b" in deploy("19s", "--wait=5s", "--drain-wait=1s")
 
+    fleet.services("b", "disable", "api", "--yes")
+    fleet.awaits("a,b(disabled)")
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 30s}]')
+    assert "a step may take 20s" in deploy("19s", "--wait=10s")
+
 
 def test_a_deploy_of_many_services_stays_within_the_default_rate_limits(new_cluster, stack):
     cluster = new_cluster("c", "a", rate_limit_default_requests=200)
@@ -225,6 +243,87 @@ def test_a_signal_ends_the_command_and_enables_its_host(fleet, how):
     assert "no longer drains a." in deploy.communicate(timeout=TIMEOUT)[1] and deploy.returncode == 1
     assert not Path("/proc", pid).exists()
     fleet.awaits("a,b")
+
+
+def test_the_command_ends_with_a_deploy_that_is_killed(fleet):
+    deploy = start_held_deploy(fleet, "api", "--node=a")
+    # Only a running process has a program; a zombie does not.
+    program = Path("/proc", Path("pid").read_text().strip(), "exe")
+    assert program.exists()
+    deploy.child.kill()
+    wait_for(lambda: not program.exists(), "the command has ended")
+
+
+def test_a_deploy_waits_for_a_silent_node(fleet, stack):
+    deploy = start_held_deploy(fleet, "api", "--node=a", "--timeout=2s")
+    node = fleet.nodes["a"].child
+    node.send_signal(signal.SIGSTOP)
+    stack.callback(node.send_signal, signal.SIGCONT)
+    Path("pid").unlink()
+    deploy.await_output("still waiting until it is healthy", timeout=2 * TIMEOUT)
+    node.send_signal(signal.SIGCONT)
+    assert deploy.child.wait(TIMEOUT) == 0, deploy.output()
+
+
+def test_a_drain_waits_for_a_silent_node(new_cluster, stack):
+    fleet = Fleet(new_cluster, stack, "a")
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", fleet.port), TIMEOUT))
+    client.sendall(b"GET /download HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    assert client.recv(12) == b"HTTP/1.1 200"
+    line = [*fleet.cluster.as_admin(), "services", "drain", "api", "--node=a", "--wait=2m", "--timeout=3s"]
+    drain = fleet.cluster.run("drain", line).await_output("the last healthy instance")
+    node = fleet.nodes["a"].child
+    node.send_signal(signal.SIGSTOP)
+    stack.callback(node.send_signal, signal.SIGCONT)
+    wait_for(lambda: fleet.nodes["c"].states()["a"] == "down", "a is down", 2 * TIMEOUT)
+    node.send_signal(signal.SIGCONT)
+    client.close()
+    assert drain.child.wait(2 * TIMEOUT) == 0, drain.output()
+
+
+@pytest.mark.parametrize(("flags", "at"), [(["--node=a"], "c"), ([], "a")], ids=["coordinator", "own-host"])
+def test_a_deploy_of_one_host_names_an_instance_that_arrives_there(fleet, flags, at):
+    deploy = start_held_deploy(fleet, "api", *flags, at=at)
+    for host in "ab":
+        fleet.mesh.register(host, "api", serve_http(fleet.stack), "http", "--instance=new")
+    wait_for(lambda: fleet.services(at, "list").count("/new") >= 2, "the new instances")
+    Path("pid").unlink()
+    assert deploy.child.wait(TIMEOUT) == 6, deploy.output()
+    assert "a is left out: it has an instance that arrived" in deploy.output()
+    assert "b is left out" not in deploy.output()
+
+
+def test_with_a_queue_requests_outlast_streams_and_a_cut_one_is_a_warning(new_cluster, stack, pool):
+    arrived, stream_has_ended = threading.Semaphore(0), threading.Event()
+
+    def respond(request):
+        if request.path != "/up":
+            arrived.release()
+        if request.path == "/stream":
+            with suppress(ConnectionError):
+                request.respond_without_end({})
+            stream_has_ended.set()
+        elif request.path == "/never":
+            request.await_close()
+        elif request.path == "/up" or stream_has_ended.wait(TIMEOUT):
+            request.respond(200)
+
+    fleet = Fleet(new_cluster, stack, "a")
+    fleet.ports["a"] = serve_http(stack, respond)
+    fleet.register("a")
+    fleet.services("a", "enable", "api", "--wait=20s")
+    fleet.cluster.apply(POLICY + 'routes: [{methods: ["api/*"], queue_timeout: 24s}]')
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", fleet.port), TIMEOUT))
+    client.sendall(b"GET /stream HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    slow = pool.submit(get, fleet.port, "/slow")
+    pool.submit(get, fleet.port, "/never")
+    for _ in range(3):
+        assert arrived.acquire(timeout=TIMEOUT)
+
+    output = fleet.deploy(0, "api", "--all", "--min-healthy=0", command=["true"])
+    assert "ended 1 of the streams and connections of api after 5s" in output
+    assert "warning: cut 1 call of api" in output
+    assert slow.result() == 200
 
 
 def test_a_deploy_waits_for_a_service_that_was_deregistered(fleet):

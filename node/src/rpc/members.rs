@@ -59,6 +59,14 @@ pub(super) async fn connect(gossip: &Gossip, node: &NodeId) -> Result<Connection
     Ok(pooled_connection(gossip, node).await?.as_ref().unmonitored())
 }
 
+/// The error of a request to a member, for the client that has asked for it. tonic reports a connection that breaks, as in a
+/// reboot, as `Unknown` or `Internal`, which a client would not retry.
+pub(super) fn unavailable_if_broken(status: Status) -> Status {
+    // Only a status that was created on this side has a source.
+    let Some(cause) = std::error::Error::source(&status) else { return status };
+    Status::unavailable(format!("the connection to the member broke: {cause}"))
+}
+
 /// The response of each of `nodes` to `request`, all within `timeout`.
 pub(super) async fn request_all<T, F: Future<Output = Result<Response<T>, Status>>>(
     gossip: &Gossip,
@@ -128,6 +136,13 @@ async fn until_deadline<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_broken_connection_is_unavailable_but_a_members_own_error_is_kept() {
+        let broken = Status::from_error(Box::new(h2::Error::from(h2::Reason::NO_ERROR)));
+        assert_eq!(unavailable_if_broken(broken).code(), Code::Unavailable);
+        assert_eq!(unavailable_if_broken(Status::internal("its disk is full")).code(), Code::Internal);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn no_request_starts_after_its_deadline() {

@@ -228,7 +228,8 @@ impl RegistryService for Methods {
         let node = self.member(node_id).map_err(|fault| fault.to_status())?;
         let mut member =
             RegistryServiceClient::new(super::members::connect(&self.local.gossip, &node).await?);
-        let response = member.control_node_service(request.message().clone()).await?;
+        let response = member.control_node_service(request.message().clone()).await;
+        let response = response.map_err(super::members::unavailable_if_broken)?;
         // The member's log can name only this coordinator.
         let message = request.message();
         if message.state() != ServiceState::Unspecified {
@@ -297,7 +298,8 @@ impl Methods {
     ) -> Result<LeaseResponse, Status> {
         let mut member = RegistryServiceClient::new(super::members::connect(&self.local.gossip, node).await?)
             .max_decoding_message_size(LEASE_RESPONSE_MAX);
-        let response = member.node_lease(request.clone()).await?.into_inner();
+        let response = member.node_lease(request.clone()).await;
+        let response = response.map_err(super::members::unavailable_if_broken)?.into_inner();
         // The member's log can name only this coordinator.
         if response.is_new {
             tracing::info!(services = request.names.join(", "), %node, by = changed_by, "a deploy has claimed a lease at a member");

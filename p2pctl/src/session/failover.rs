@@ -119,17 +119,19 @@ impl<'a> FailoverConnection<'a> {
     }
 }
 
-/// Whether retrying can help: the node is unavailable, rather than refusing the request.
+/// Whether retrying can help: the node is unavailable, rather than refusing the request. A coordinator reports a member that
+/// refuses connections as unreachable, and a member whose packets are lost with a deadline that has passed.
 pub(crate) fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Connection(_) | CallError::DeadlineExceeded { .. } => true,
-        CallError::Status(_) => error.kind() == ErrorKind::Unreachable,
+        CallError::Status(_) => matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::DeadlineExceeded),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tonic::{Code, Status};
 
     fn node(at: usize, state: MemberState) -> NodeInfo {
         let addresses = vec![format!("10.0.0.{at}:8001"), "192.168.0.1:8001".to_owned()];
@@ -139,6 +141,13 @@ mod tests {
     fn others_of(endpoint: &str, nodes: &[NodeInfo]) -> Vec<String> {
         let options = ConnectOptions::new(endpoint.parse().expect("an endpoint"));
         fallback_endpoints(&options, nodes).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_silent_member_is_as_transient_as_one_that_refuses_connections() {
+        let is_retried = |code| is_transient(&Status::new(code, "").into());
+        assert!(is_retried(Code::Unavailable) && is_retried(Code::DeadlineExceeded));
+        assert!(!is_retried(Code::PermissionDenied) && !is_retried(Code::NotFound));
     }
 
     #[test]

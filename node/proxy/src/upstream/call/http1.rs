@@ -195,7 +195,7 @@ impl Upstream {
         awaited: AwaitedResponse<'_>,
         step: Pin<&mut impl Future<Output = Result<T, SendError>>>,
     ) -> Result<T, NoResponse> {
-        let waited = self.unless_drained(tokio::time::Instant::now(), step).await;
+        let waited = self.unless_drained(tokio::time::Instant::now(), awaited.is_long_poll, step).await;
         awaited.end();
         match waited {
             Ok(result) => result.map_err(NoResponse::Failed),

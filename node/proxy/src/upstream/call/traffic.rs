@@ -1,8 +1,8 @@
 //! The open calls of an instance. All definitions of the instance share this state, so that no call is orphaned when one
 //! definition replaces another.
 //!
-//! Two events end open calls, and both send the signal `end_streams`. A *drain* that ends streams also ends the requests that
-//! still await a response. A *fence*, which a failed health check raises, ends only streams.
+//! Two events end open calls. A *drain* ends streams and long polls, and, at once or later, the other requests that still await a
+//! response. A *fence*, which a failed health check raises, ends only streams.
 
 use super::{counts::CallCounter, slots::TicketQueue};
 use crate::{
@@ -43,8 +43,12 @@ pub(crate) struct Traffic {
     pub(crate) calls: CallCounter,
     /// Whether the health check has fenced the instance off, so that no stream may stay open.
     fenced: AtomicBool,
-    /// Signals a drain or a fence. Each open stream holds a receiver, and so does each request that awaits its response.
+    /// Signals a drain or a fence. Each open stream holds a receiver.
     end_streams: watch::Sender<()>,
+    /// Signals a drain. Each long poll that awaits its response holds a receiver.
+    end_long_polls: watch::Sender<()>,
+    /// Like `end_long_polls`, for all other requests.
+    end_requests: watch::Sender<()>,
 }
 
 impl Traffic {
@@ -64,26 +68,29 @@ impl Traffic {
         lock(&self.logins).seem_denied(now())
     }
 
-    /// Ends the open streams, and returns how many there are.
+    /// Ends the open streams and all requests that await a response. Returns how many there are.
     pub(crate) fn end_streams(&self) -> usize {
-        let open = self.end_streams.receiver_count();
-        self.end_streams.send_replace(());
-        open
+        self.end_only_streams() + send_end(&self.end_requests)
+    }
+
+    /// Ends the open streams and long polls, which would not end by themselves. Returns how many there are.
+    pub(crate) fn end_only_streams(&self) -> usize {
+        send_end(&self.end_streams) + send_end(&self.end_long_polls)
     }
 
     /// Sets whether the instance is fenced. A new fence ends the open streams, including streams that are just opening.
     pub(crate) fn set_fenced(&self, fenced: bool) {
         if !self.fenced.swap(fenced, Ordering::SeqCst) && fenced {
-            self.end_streams();
+            send_end(&self.end_streams);
         }
     }
 
     /// Resolves when a drain ends a request that is sent now, and has no response by then.
-    pub(crate) async fn request_end(&self, now: Instant) {
+    pub(crate) async fn request_end(&self, now: Instant, is_long_poll: bool) {
         let earliest = now + RESPONSE_GRACE;
-        let mut signal = self.end_streams.subscribe();
-        // A signal while the instance is fenced is ignored, since a fence ends only streams.
-        while signal.changed().await.is_ok() && self.fenced.load(Ordering::SeqCst) {}
+        let signal = if is_long_poll { &self.end_long_polls } else { &self.end_requests };
+        // This cannot fail: the sender lives as long as `self`.
+        signal.subscribe().changed().await.ok();
         // Boxed, so that the future of each call stays small.
         Box::pin(tokio::time::sleep_until(earliest)).await;
     }
@@ -99,6 +106,13 @@ impl Traffic {
             if self.fenced.load(Ordering::SeqCst) { StreamEndCause::Fenced } else { StreamEndCause::Drained }
         }
     }
+}
+
+/// Sends `signal`, and returns how many calls await it.
+fn send_end(signal: &watch::Sender<()>) -> usize {
+    let open = signal.receiver_count();
+    signal.send_replace(());
+    open
 }
 
 /// Why the open streams of an instance must end.
@@ -125,7 +139,7 @@ impl HangDetector {
     /// Starts the wait for a response. If the returned guard is dropped before [`AwaitedResponse::end`], the request is
     /// abandoned, unless its caller has left before even a healthy server has to respond.
     pub(crate) fn start_wait(&self) -> AwaitedResponse<'_> {
-        AwaitedResponse { detector: Some(self), began: now() }
+        AwaitedResponse { detector: Some(self), began: now(), is_long_poll: false }
     }
 
     /// Starts anew, after a response or for a new process.
@@ -150,11 +164,13 @@ pub(crate) struct AwaitedResponse<'a> {
     /// `None` if the drop is to record nothing.
     detector: Option<&'a HangDetector>,
     began: MonotonicTime,
+    pub(super) is_long_poll: bool,
 }
 
 impl AwaitedResponse<'_> {
     /// Exempts a long poll, whose caller may leave before any response is due.
     pub(crate) fn unless_long_poll(mut self, is_long_poll: bool) -> Self {
+        self.is_long_poll = is_long_poll;
         if is_long_poll {
             self.detector = None;
         }
@@ -189,5 +205,32 @@ impl TrafficById {
         let traffic = all.get(id).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(id.clone(), Arc::downgrade(&traffic));
         traffic
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+    use tokio::time::timeout;
+
+    async fn has_ended(end: impl Future) -> bool {
+        timeout(2 * RESPONSE_GRACE, end).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_can_end_streams_and_long_polls_before_other_requests() {
+        let traffic = Arc::new(Traffic::default());
+        let stream = traffic.clone().stream_end();
+        let mut long_poll = pin!(traffic.request_end(Instant::now(), true));
+        let mut request = pin!(traffic.request_end(Instant::now(), false));
+        assert!(!has_ended(&mut long_poll).await && !has_ended(&mut request).await);
+
+        assert_eq!(traffic.end_only_streams(), 2);
+        assert!(has_ended(stream).await && has_ended(long_poll).await);
+        assert!(!has_ended(&mut request).await);
+
+        assert_eq!(traffic.end_streams(), 1);
+        assert!(has_ended(request).await);
     }
 }

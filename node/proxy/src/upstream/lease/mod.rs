@@ -19,6 +19,7 @@ pub(super) use table::LeaseTable;
 
 use super::{
     Selector, UpstreamId,
+    call::traffic::Traffic,
     change::commands::AdminCommands,
     hosting::{HostedById, Hosting, hosted::Hosted},
 };
@@ -192,6 +193,7 @@ impl Leases {
             LeaseAction::Renew | LeaseAction::Watch => self.renew(deploy, 0)?,
             LeaseAction::Unspecified
             | LeaseAction::EndStreams
+            | LeaseAction::EndOnlyStreams
             | LeaseAction::Check
             | LeaseAction::Release
             | LeaseAction::Fail
@@ -206,9 +208,12 @@ impl Leases {
             LeaseAction::Drain if has_turn => self.advance(deploy, LeasePhase::Draining),
             LeaseAction::Drain => {}
             LeaseAction::EndStreams if lease.phase() == LeasePhase::Draining => {
-                ended = self.end_streams(&lease)
+                ended = self.end_calls(&lease, Traffic::end_streams)
             }
-            LeaseAction::EndStreams => {}
+            LeaseAction::EndOnlyStreams if lease.phase() == LeasePhase::Draining => {
+                ended = self.end_calls(&lease, Traffic::end_only_streams)
+            }
+            LeaseAction::EndStreams | LeaseAction::EndOnlyStreams => {}
             LeaseAction::Watch => self.start_watch_phase(deploy, &lease).await?,
             LeaseAction::Check => self.for_each_covered(&lease, |hosted| self.hosting.check_anew(hosted)),
             LeaseAction::Release => self.release(deploy),
@@ -312,9 +317,9 @@ impl Leases {
         Ok(())
     }
 
-    fn end_streams(&self, lease: &Lease) -> usize {
+    fn end_calls(&self, lease: &Lease, end: fn(&Traffic) -> usize) -> usize {
         let mut ended = 0;
-        self.for_each_covered(lease, |hosted| ended += hosted.upstream.traffic.end_streams());
+        self.for_each_covered(lease, |hosted| ended += end(&hosted.upstream.traffic));
         ended
     }
 

@@ -37,6 +37,8 @@ pub(super) struct Fleet {
     pub(super) connection: Connection,
     /// Whether the connected node is a coordinator that forwards requests to the hosts. Otherwise it is the only host to deploy.
     is_forwarded: bool,
+    /// The only host to deploy; `None` with `--all`.
+    only_host: Option<NodeId>,
     /// The only instance to deploy on each host; `None` for all.
     instance: Option<InstanceName>,
     /// In the order of their restarts.
@@ -146,7 +148,7 @@ pub(super) struct Instance {
     was_ejected: bool,
 }
 
-/// A host that `--all` does not restart.
+/// A host that the deploy does not restart, or not completely.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct LeftOut {
     pub(super) node_id: NodeId,
@@ -196,17 +198,19 @@ impl Fleet {
 
     /// Finds the hosts that provide the services, and decides for each whether to restart it or to leave it out.
     async fn survey(args: &DeployArgs, connection: &Connection) -> Result<Self, CallError> {
-        let mut fleet = Self {
-            connection: connection.waiting_for_rate_limits(RATE_LIMIT_WAIT),
-            is_forwarded: args.all || args.node.is_some(),
-            instance: args.instance.clone(),
-            steps: Vec::new(),
-            left_out: Vec::new(),
-        };
+        let connection = connection.waiting_for_rate_limits(RATE_LIMIT_WAIT);
         let only_host = match &args.node {
             _ if args.all => None,
             Some(node) => Some(node.clone()),
-            None => Some(node_id(&fleet.connection.cluster_status().await?.node_id)?),
+            None => Some(node_id(&connection.cluster_status().await?.node_id)?),
+        };
+        let mut fleet = Self {
+            connection,
+            is_forwarded: args.all || args.node.is_some(),
+            only_host,
+            instance: args.instance.clone(),
+            steps: Vec::new(),
+            left_out: Vec::new(),
         };
         let services = fleet.connection.list_services().await?;
         let members = if args.all { fleet.connection.list_nodes().await? } else { Vec::new() };
@@ -214,15 +218,13 @@ impl Fleet {
         // 1. Sort the providers of each service into hosts to restart and hosts to leave out.
         let mut names_by_host: BTreeMap<NodeId, Vec<ServiceName>> = BTreeMap::new();
         for name in &args.names {
-            let mut providers = fleet.providers_of(name, &services)?;
-            providers.retain(|node| only_host.as_ref().is_none_or(|only| only == node));
+            let providers = fleet.providers_of(name, &services)?;
             let down = down_providers(name, &members)?;
             if providers.is_empty() && down.is_empty() {
-                return Err(fleet.not_provided(name, only_host.as_ref()));
+                return Err(fleet.not_provided(name));
             }
             let excluded = fleet.excluded_providers(name).await?;
-            // The exclusion applies only with --all, where the user has not chosen the host.
-            let is_excluded = |node: &NodeId| args.all && excluded.iter().any(|name| name == node.as_str());
+            let is_excluded = |node: &NodeId| excluded.iter().any(|name| name == node.as_str());
             for (node, reason) in down {
                 let reason = if is_excluded(&node) { LeftOutReason::Excluded } else { reason };
                 fleet.leave_out(node, reason);
@@ -343,7 +345,7 @@ impl Fleet {
         false
     }
 
-    /// The live nodes that provide `name`. With `--instance`, only the nodes that have that instance.
+    /// The live nodes that provide `name`, among the hosts to deploy. With `--instance`, only the nodes that have that instance.
     fn providers_of(&self, name: &ServiceName, services: &[ServiceInfo]) -> Result<Vec<NodeId>, CallError> {
         let mut nodes = Vec::new();
         for service in services.iter().filter(|service| service.name == name.as_str()) {
@@ -353,13 +355,18 @@ impl Fleet {
                 }
             }
         }
+        if let Some(only_host) = &self.only_host {
+            nodes.retain(|node| node == only_host);
+        }
         Ok(nodes)
     }
 
-    /// The providers of `name` that the policy excludes.
+    /// The providers of `name` that the policy excludes. A host that the user has chosen is never excluded.
     async fn excluded_providers(&self, name: &ServiceName) -> Result<Vec<String>, CallError> {
         let request = CheckDrainRequest { name: name.to_string(), ..CheckDrainRequest::default() };
-        Ok(self.connection.check_drain(request).await?.excluded_nodes)
+        // Sent for a chosen host, too: it refuses a caller who may not deploy `name`.
+        let excluded = self.connection.check_drain(request).await?.excluded_nodes;
+        if self.only_host.is_some() { Ok(Vec::new()) } else { Ok(excluded) }
     }
 
     fn leave_out(&mut self, node_id: NodeId, reason: LeftOutReason) {
@@ -368,9 +375,9 @@ impl Fleet {
         }
     }
 
-    fn not_provided(&self, name: &ServiceName, host: Option<&NodeId>) -> CallError {
+    fn not_provided(&self, name: &ServiceName) -> CallError {
         let target = Target { name: name.clone(), instance: self.instance.clone() };
-        let text = match host {
+        let text = match &self.only_host {
             None => format!("no node provides {target}; `p2pctl services list` shows the services"),
             Some(node) if self.is_forwarded => {
                 format!(

@@ -11,6 +11,7 @@
 //! | [`rollout`] | the order of a step's checks and phases |
 //! | [`lease`] | a step's lease: its turn among other deploys, its renewal and its end |
 //! | [`restart`] | the phases of one step |
+//! | [`drain_wait`] | how long the calls in flight may take |
 //! | [`probation`] | the period of `--min-healthy` |
 //! | [`command`] [`input`] [`descendants`] | the user's command, its standard input, and the processes that it starts |
 //! | [`unserved`] | the count of the calls that found no instance during the deploy |
@@ -18,6 +19,7 @@
 
 mod command;
 mod descendants;
+mod drain_wait;
 mod fleet;
 mod input;
 mod lease;
@@ -62,8 +64,9 @@ use unserved::UnservedCalls;
 /// killed. Only an instance whose calls fail the watch, while those of another instance succeed, stays drained.
 /// If another deploy of the same service is under way, this one waits for its turn.
 ///
-/// Exit code 6 means that a host was down or arrived too late, and may still have the old release. Exit code 8
-/// means that an instance was not healthy after --wait, or that the command ran longer than --command-timeout.
+/// Exit code 6 means that a host was down or an instance arrived too late, so the old release may still run. Exit
+/// code 8 means that an instance was not healthy after --wait, or that the command ran longer than
+/// --command-timeout.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -98,8 +101,8 @@ pub(crate) struct DeployArgs {
     /// default, there is no limit
     #[arg(long, value_name = "TIME", value_parser = parse_command_timeout)]
     command_timeout: Option<Duration>,
-    /// How long to wait for calls in flight before open streams are closed. By default 30s, or 5s if new
-    /// calls are queued in the meantime
+    /// How long to wait for calls in flight before they are cut. By default 30s. If new calls are queued in
+    /// the meantime, streams get 5s, and unanswered requests a third of the queue_timeout, but at least 5s
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     drain_wait: Option<Duration>,
     /// Deploy even if calls will fail during the restart
@@ -151,9 +154,10 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
         session,
         output,
     };
-    routing.check_all(&fleet.steps).await.map_err(unchanged)?;
-    // The token must outlast a step. No step has been timed yet, so only the timeouts say how long one may take.
-    rollout::check_token(args, Duration::ZERO, session).map_err(unchanged)?;
+    for new_calls in routing.check_all(&fleet.steps).await.map_err(unchanged)? {
+        // The token must outlast each step. No step has been timed yet, so only the timeouts say how long one may take.
+        rollout::check_token(args, new_calls, Duration::ZERO, session).map_err(unchanged)?;
+    }
 
     let mut report = DeployReport::new(&fleet);
     let mut result = Ok(());

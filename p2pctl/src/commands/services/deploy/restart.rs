@@ -6,6 +6,7 @@
 
 use super::{
     DeployArgs, command,
+    drain_wait::DrainWait,
     fleet::DeployStep,
     input::CommandInput,
     lease, probation,
@@ -27,11 +28,6 @@ use p2p_client::ErrorKind;
 use p2p_config::format_duration;
 use p2p_proto::v1::{LeaseAction, LeasePhase, LeaseResponse, ServiceState};
 use std::time::{Duration, Instant};
-
-/// How long calls in flight may take by default.
-pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(30);
-/// How long calls in flight may take while new calls wait, whose `queue_timeout` must also cover the restart.
-const DRAIN_WAIT_WITH_QUEUE: Duration = Duration::from_secs(5);
 
 pub(super) struct Restart<'a> {
     pub(super) args: &'a DeployArgs,
@@ -75,10 +71,7 @@ impl Restart<'_> {
             return Ok(false);
         }
         self.progress.start_phase(Phase::Drain, &format!("draining {}", self.step.instance_names()));
-        let wait = self.args.drain_wait.unwrap_or(match new_calls {
-            NewCalls::GoElsewhere | NewCalls::Fail => DRAIN_WAIT,
-            NewCalls::Wait(_) => DRAIN_WAIT_WITH_QUEUE,
-        });
+        let wait = DrainWait::new(self.args.drain_wait, new_calls);
         // `shared` has the other registrations of the same processes, whose calls the restart would cut off, too.
         let targets = self.step.targets().chain(&self.step.shared).cloned().collect();
         self.end_calls(WatchedServices::of_lease(self.lease_client, targets, response.services), wait)
@@ -86,17 +79,33 @@ impl Restart<'_> {
         Ok(true)
     }
 
-    /// Gives the calls of the `drained` instances `wait` to finish, and then ends their streams.
-    async fn end_calls(&self, mut drained: WatchedServices<'_>, wait: Duration) -> Result<(), Failure> {
-        if !wait.is_zero() && drained.wait_until_idle(wait, self.session).await? {
+    /// Gives the calls of the `drained` instances time to finish. Then ends their streams, and later their unanswered requests.
+    async fn end_calls(&self, mut drained: WatchedServices<'_>, wait: DrainWait) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        let names = self.step.instance_names();
+        if !wait.streams.is_zero() && drained.wait_until_idle(wait.streams, self.session).await? {
             return Ok(());
         }
-        let ended = self.session.response(self.lease_client.send(LeaseAction::EndStreams)).await?.ended;
+        let ended = self.session.response(self.lease_client.send(LeaseAction::EndOnlyStreams)).await?.ended;
         if ended > 0 {
             self.progress.print(&format!(
-                "ended {ended} of the streams and slow calls of {} after {} (--drain-wait)",
-                self.step.instance_names(),
-                format_duration(wait)
+                "ended {ended} of the streams and connections of {names} after {} (--drain-wait)",
+                format_duration(wait.streams)
+            ));
+        }
+
+        // The ended streams need a moment to go, or they would be counted as cut requests.
+        let remaining = wait.requests.saturating_sub(started_at.elapsed()).max(QUIET_PERIOD);
+        if drained.wait_until_idle(remaining, self.session).await? {
+            return Ok(());
+        }
+        let cut = self.session.response(self.lease_client.send(LeaseAction::EndStreams)).await?.ended;
+        // Only a warning, since an exit code would make a script roll back a good release.
+        if cut > 0 {
+            self.progress.print(&format!(
+                "warning: cut {} of {names} after {}s, which the server may have executed; raise --drain-wait",
+                count_of_calls(cut.into()),
+                started_at.elapsed().as_secs()
             ));
         }
         // A service counts as idle only after `QUIET_PERIOD` without calls, so twice that gives the ended calls a moment to go.

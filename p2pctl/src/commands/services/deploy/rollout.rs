@@ -16,12 +16,13 @@
 
 use super::{
     DeployArgs,
+    drain_wait::DrainWait,
     fleet::{DeployStep, KnownInstances, LeftOutReason},
     input::CommandInput,
     lease,
     progress::StepProgress,
     report::DeployReport,
-    restart::{DRAIN_WAIT, Restart, unless_stopped},
+    restart::{Restart, unless_stopped},
     routing::{NewCalls, Relapse, Routing},
 };
 use crate::{
@@ -85,10 +86,13 @@ impl<'a> Rollout<'a> {
         if args.all {
             rollout.deploy_arrivals().await?;
         }
+        for step in rollout.find_arrivals().await? {
+            rollout.leave_out(&step, LeftOutReason::Arrived);
+        }
         rollout.check_deployed().await
     }
 
-    /// Makes one further round for the hosts and instances that have arrived meanwhile. Even later arrivals are left out.
+    /// Makes one further round for the hosts and instances that have arrived meanwhile.
     async fn deploy_arrivals(&mut self) -> Result<(), Failure> {
         let mut steps = Vec::new();
         for step in self.find_arrivals().await? {
@@ -105,9 +109,6 @@ impl<'a> Rollout<'a> {
         }
         for step in &steps {
             self.deploy(step).await?;
-        }
-        for step in self.find_arrivals().await? {
-            self.leave_out(&step, LeftOutReason::Arrived);
         }
         Ok(())
     }
@@ -142,7 +143,8 @@ impl<'a> Rollout<'a> {
         let previous = self.latest_lease.replace(lease_client.id());
         let turn = lease::await_turn(&lease_client, previous, &progress, session);
         let mut result = unless_stopped(&mut self.stop, turn).await;
-        let is_unreachable = result.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable);
+        let is_unreachable =
+            result.as_ref().is_err_and(|failure| matches!(failure.exit, Exit::Unreachable | Exit::TimedOut));
         // An ephemeral host may have gone for good since the plan was made, which must not stop the deploy of the others.
         if is_unreachable && self.args.all && fleet.is_gone(planned.node()).await {
             self.leave_out(planned, LeftOutReason::Gone);
@@ -213,7 +215,7 @@ impl<'a> Rollout<'a> {
             self.check_deployed().await?;
             let new_calls = unless_stopped(&mut self.stop, self.routing.check_now(&step)).await?;
             // The token must last for twice the slowest step so far, in case this step is slower.
-            check_token(self.args, 2 * self.slowest_step, session)?;
+            check_token(self.args, new_calls, 2 * self.slowest_step, session)?;
 
             let restart = Restart { args: self.args, step: &step, lease_client, progress, session, output };
             let outcome = tokio::select! {
@@ -288,12 +290,13 @@ impl<'a> Rollout<'a> {
 /// timeouts, or the time that is `expected` from earlier steps.
 pub(super) fn check_token(
     args: &DeployArgs,
+    new_calls: NewCalls,
     expected: Duration,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
     let Some(lifetime) = session.latest_token()?.and_then(|token| token.lifetime()) else { return Ok(()) };
-    let timeouts =
-        args.drain_wait.unwrap_or(DRAIN_WAIT) + args.command_timeout.unwrap_or_default() + args.wait;
+    let drain_wait = DrainWait::new(args.drain_wait, new_calls).requests;
+    let timeouts = drain_wait + args.command_timeout.unwrap_or_default() + args.wait;
     let needed = timeouts.max(expected).as_secs();
     let remaining = u64::try_from(lifetime.end.saturating_sub(unix_now())).unwrap_or(0);
     if remaining >= needed {

@@ -47,6 +47,16 @@ struct Forecast {
     has_competing_deploy: bool,
 }
 
+impl Forecast {
+    fn new_calls(&self) -> NewCalls {
+        match self.queue_timeout {
+            Some(timeout) => NewCalls::Wait(timeout),
+            None if self.failing_methods.is_empty() => NewCalls::GoElsewhere,
+            None => NewCalls::Fail,
+        }
+    }
+}
+
 /// A step that was healthy after its restart, and is no longer.
 pub(super) struct Relapse {
     /// Its position among the restarted steps.
@@ -66,8 +76,9 @@ pub(super) struct Routing<'a> {
 
 impl Routing<'_> {
     /// Checks all `steps` before the first is touched, so that a step that nothing can stand in for, such as a primary, does not
-    /// stop the deploy halfway. Says where calls will wait.
-    pub(super) async fn check_all(&self, steps: &[DeployStep]) -> Result<(), Failure> {
+    /// stop the deploy halfway. Says where calls will wait, and returns what becomes of the new calls of each step.
+    pub(super) async fn check_all(&self, steps: &[DeployStep]) -> Result<Vec<NewCalls>, Failure> {
+        let mut new_calls = Vec::new();
         for (index, step) in steps.iter().enumerate() {
             let awaits_turn = true;
             let forecast = self.check(step, &steps[..index], awaits_turn).await?;
@@ -80,8 +91,9 @@ impl Routing<'_> {
                     step.id
                 ));
             }
+            new_calls.push(forecast.new_calls());
         }
-        Ok(())
+        Ok(new_calls)
     }
 
     /// Checks `step` just before its drain.
@@ -93,11 +105,7 @@ impl Routing<'_> {
                 self.check_others_work(step, name).await?;
             }
         }
-        Ok(match forecast.queue_timeout {
-            Some(timeout) => NewCalls::Wait(timeout),
-            None if forecast.failing_methods.is_empty() => NewCalls::GoElsewhere,
-            None => NewCalls::Fail,
-        })
+        Ok(forecast.new_calls())
     }
 
     /// Fails if the calls of `name` succeed at `step`, and keep failing at all other instances, which may run a bad release that

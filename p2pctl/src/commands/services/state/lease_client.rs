@@ -6,7 +6,7 @@
 
 use super::POLL_INTERVAL;
 use crate::{commands::services::Target, session::is_transient};
-use p2p_client::{CallError, Connection, ErrorKind};
+use p2p_client::{CallError, Connection};
 use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse};
 use p2p_types::NodeId;
 use std::time::{Duration, Instant};
@@ -79,10 +79,10 @@ impl LeaseClient {
         self.connection.lease(request).await.map_err(|error| self.name_node(error))
     }
 
-    /// Names the node in an error that says only which address cannot be reached.
+    /// Names the node in an error that says only which address cannot be reached, or that the deadline has passed.
     fn name_node(&self, error: CallError) -> CallError {
         let CallError::Status(status) = &error else { return error };
-        if error.kind() == ErrorKind::Unreachable {
+        if is_transient(&error) {
             return Status::unavailable(format!("{} cannot be reached: {}", self.node, status.message()))
                 .into();
         }

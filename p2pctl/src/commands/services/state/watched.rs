@@ -4,7 +4,11 @@
 //! its hold on their processes.
 
 use super::{ControlledService, LeaseClient, POLL_INTERVAL, QUIET_PERIOD};
-use crate::{commands::services::Target, error::Failure, session::Session};
+use crate::{
+    commands::services::Target,
+    error::Failure,
+    session::{Session, is_transient},
+};
 use p2p_client::{CallError, Connection};
 use p2p_proto::v1::{LeaseAction, ServiceInfo, UpstreamInfo};
 use p2p_types::NodeId;
@@ -89,7 +93,7 @@ impl<'a> WatchedServices<'a> {
 
     /// Waits until no call has been in flight for [`QUIET_PERIOD`], for at most `wait`. Returns whether all calls have finished.
     /// A single idle moment is not enough, since nodes that have not learnt of the drain may still call. A `wait` of zero returns
-    /// true at once.
+    /// true at once. A node that cannot be reached has the rest of `wait` to return.
     pub(in crate::commands::services) async fn wait_until_idle(
         &mut self,
         wait: Duration,
@@ -98,9 +102,6 @@ impl<'a> WatchedServices<'a> {
         let started_at = Instant::now();
         let mut idle_since = Instant::now();
         while !wait.is_zero() && idle_since.elapsed() < QUIET_PERIOD {
-            if started_at.elapsed() >= wait {
-                return Ok(self.in_flight() == 0);
-            }
             tokio::time::sleep(POLL_INTERVAL).await;
             // A request gets at least its usual timeout, so that the last poll before the end of `wait` does not fail.
             let request_timeout = wait.saturating_sub(started_at.elapsed()).max(session.global().timeout);
@@ -110,9 +111,13 @@ impl<'a> WatchedServices<'a> {
                     "the node did not report the calls to {names} in time"
                 )));
             };
-            refreshed.map_err(|error| session.call_failure(&error))?;
-            if self.in_flight() > 0 {
-                idle_since = Instant::now();
+            let is_over = started_at.elapsed() >= wait;
+            match refreshed {
+                Ok(()) if is_over => return Ok(self.in_flight() == 0),
+                Ok(()) if self.in_flight() == 0 => {}
+                Ok(()) => idle_since = Instant::now(),
+                Err(error) if is_transient(&error) && !is_over => idle_since = Instant::now(),
+                Err(error) => return Err(session.call_failure(&error)),
             }
         }
         Ok(true)
