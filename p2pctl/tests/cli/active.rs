@@ -51,7 +51,7 @@ fn lists_and_events_name_the_active_instance() {
     let stats = run("services stats db --by instance");
     assert!(stats.contains(" active for ") && stats.contains(" inactive"), "{stats}");
 
-    run("services drain db --instance a --yes");
+    run("services drain db --instance a");
     awaits("cluster events", "db moved from worker-1/a to worker-1/b");
     let events = json("cluster events -o json");
     let items = events["items"].as_array().expect("items");
