@@ -171,6 +171,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("p2p.v1.UpstreamInfo.health_timeout_ms", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.may_stand_by", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.calls", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.responses", "#[serde(skip)]")
+        .field_attribute("p2p.v1.UpstreamInfo.failed_watch", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.missed_check", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.login_problem", "#[serde(skip)]")
         .field_attribute("p2p.v1.UpstreamInfo.awaits_response", "#[serde(skip)]")

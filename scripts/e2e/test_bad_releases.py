@@ -23,6 +23,8 @@ release, numbers = os.environ["RELEASE"], itertools.count(1)
 if release == "cannot-load":
     time.sleep(3)
     import no_such_module
+if release == "loads-slowly":
+    time.sleep(20)
 if release == "crashes":
     threading.Timer(3, os.killpg, [0, signal.SIGKILL]).start()
 
@@ -32,6 +34,9 @@ def app(request, respond):
         time.sleep(600)
     if release == "calls-hang" and path != "/up":
         time.sleep(600)
+    if release == "returns-404" and path != "/up":
+        respond("404 Not Found", [])
+        return []
     is_bad = release == "returns-500" or (release == "flaky" and next(numbers) % 20 == 0) or os.path.exists(release)
     respond("500 Error" if is_bad and path != "/up" else "200 OK", [])
     return []
@@ -101,9 +106,9 @@ class Gunicorns(Mesh):
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr, Path("restarted").read_text().split()
 
-    def load(self, interval=0.03, timeout=5):
-        """Calls until the test ends. Returns a list that gains an entry for each failed call."""
-        done, failures = threading.Event(), []
+    def load(self, interval=0.03, timeout=5, until=None):
+        """Calls until the test ends, or the event `until`. Returns a list that gains an entry for each failed call."""
+        done, failures = until or threading.Event(), []
 
         def call():
             while not done.wait(interval):
@@ -126,8 +131,9 @@ HOSTS = ["a-default", "b-default", "d-default"]
         ("crashes", ["--health-url=/up"], "was healthy, but failed within"),
         ("cannot-load", [], "is enabled, but not ready after 5s"),
         ("returns-500", ["--health-url=/up"], "passes its health check, but"),
+        ("returns-404", ["--health-url=/up"], "responses are 4xx"),
     ],
-    ids=["crashes", "cannot-load", "returns-500"],
+    ids=["crashes", "cannot-load", "returns-500", "returns-404"],
 )
 def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, stack, release, check, reason):
     site = Gunicorns(new_cluster, stack, *HOSTS, check=check)
@@ -136,7 +142,7 @@ def test_a_bad_release_reaches_one_host_and_is_rolled_back_at_once(new_cluster, 
     output, restarted = site.deploy(8, release, "--wait=5s") if release == "cannot-load" else site.deploy(1, release)
     assert restarted == HOSTS[:1] and reason in output
     assert "\nDeployed: none\nFailed or interrupted: a\nUntouched: b, d\n" in output
-    if release == "returns-500":
+    if release.startswith("returns-"):
         assert "a stays drained" in output and "p2pctl services enable api --instance default --node a" in output
         wait_for(lambda: site.providers()[0]["state"] == "draining", "the lasting drain")
     assert site.deploy(0, "good", "--min-healthy=1s")[1] == HOSTS
@@ -149,6 +155,72 @@ def test_a_bad_release_reaches_one_host_even_if_few_of_its_calls_end(new_cluster
     site.load(interval, timeout=1)
     output, restarted = site.deploy(1, release)
     assert restarted == HOSTS[:1] and "calls have failed" in output
+
+
+def test_without_traffic_an_application_that_never_loads_reaches_one_host(new_cluster, stack):
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2], check=[])
+    output, restarted = site.deploy(8, "cannot-load", "--wait=5s")
+    assert restarted == HOSTS[:1] and "only health check" not in output
+
+
+def test_a_release_that_leaves_its_requests_open_reaches_one_host(new_cluster, stack):
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2])
+    site.load(timeout=TIMEOUT)
+    output, restarted = site.deploy(1, "calls-hang", "--min-healthy=2s", "--wait=5s")
+    assert restarted == HOSTS[:1] and "has answered none of its open requests" in output
+    # Ends the open request, for which the client's thread would wait.
+    site.install(HOSTS[0], "good")
+
+
+@pytest.mark.parametrize("release", ["returns-500", "returns-404"])
+def test_a_rejected_release_stays_drained_on_a_quiet_rerun_after_its_node_restarts(new_cluster, stack, release):
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2])
+    quiet = threading.Event()
+    site.load(until=quiet)
+    assert site.deploy(1, release)[1] == HOSTS[:1]
+    quiet.set()
+    site.nodes["a"].stop()
+    site.start_again("a")
+    wait_for(lambda: [each["state"] for each in site.providers()] == ["draining", "serving"], "a is back")
+
+    output, restarted = site.deploy(1, release, "--min-healthy=1s")
+    assert restarted == HOSTS[:1] and "has failed its last watch" in output
+    assert "a stays drained" in output and "--min-healthy 0" in output
+    assert site.deploy(0, "good", "--min-healthy=0")[1] == HOSTS[:2]
+    assert sorted(site.deploy(0, "good", "--min-healthy=1s")[1]) == HOSTS[:2]
+
+
+def test_a_single_instance_is_judged_by_its_responses_before_the_drain(new_cluster, stack):
+    site = Gunicorns(new_cluster, stack, HOSTS[0])
+    for _ in range(10):
+        urlopen(f"http://127.0.0.1:{site.port}/", timeout=TIMEOUT).close()
+    site.load()
+    flags = ["--allow-outage", "--min-healthy=2s"]
+    # The 404s since the first deploy do not make them usual for the second.
+    for _ in range(2):
+        assert "responses are 4xx" in site.deploy(1, "returns-404", *flags)[0]
+    site.deploy(0, "good", *flags)
+
+
+@pytest.mark.parametrize("history", ["known", "none"])
+def test_a_single_instance_whose_usual_response_is_404_passes(new_cluster, stack, history):
+    site = Gunicorns(new_cluster, stack, HOSTS[0], release="returns-404")
+    if history == "known":
+        failures = site.load()
+        wait_for(lambda: len(failures) >= 10, "ten responses")
+    command = ["services", "deploy", "api", "--all", "--allow-outage", "--min-healthy=3s", "--", "true"]
+    with subprocess.Popen([*site.cluster.as_admin(), *command], stderr=subprocess.PIPE, text=True) as deploy:
+        assert any("watching it" in line for line in deploy.stderr)
+        site.load()
+        assert "of which 0 failed" in deploy.stderr.read() and deploy.wait() == 0
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("health", ["auto", "tcp"])
+def test_a_server_that_loads_for_20_seconds_passes(new_cluster, stack, health):
+    site = Gunicorns(new_cluster, stack, *HOSTS[:2], check=[f"--health={health}"])
+    failures = site.load(timeout=TIMEOUT)
+    assert sorted(site.deploy(0, "loads-slowly")[1]) == HOSTS[:2] and not failures
 
 
 def test_without_traffic_the_last_check_finds_a_crash_or_a_hang(new_cluster, stack):
@@ -199,11 +271,12 @@ def test_the_last_good_server_stays_if_the_host_before_fails_during_its_drain(ne
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.heavy)])
-@pytest.mark.parametrize("release", ["flaky", "idle"])
+@pytest.mark.parametrize("release", ["flaky", "idle", "returns-404"])
 def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
     site = Gunicorns(new_cluster, stack, *HOSTS, release=release)
-    if release == "flaky":
+    if release != "idle":
         site.load()
     for _ in range(count):
         output, restarted = site.deploy(0, release, *(["--min-healthy=1s"] if count == 1 else []))
         assert sorted(restarted) == HOSTS and "warning" not in output
+        assert release != "idle" or "The watch saw no call on a, b, d" in output

@@ -153,7 +153,7 @@ def test_under_nohup_a_deploy_and_its_command_ignore_sighup(fleet):
 
 def test_a_dry_run_prints_the_plan_and_changes_nothing(fleet):
     upstream = f"--upstream=http://127.0.0.1:{fleet.ports['b']}"
-    fleet.services("b", "register", "api", upstream, "--protocol=http", "--yes")
+    fleet.services("b", "register", "api", upstream, "--protocol=http", "--health=tcp", "--yes")
     fleet.services("b", "drain", "api", "--wait=0")
     output = fleet.deploy(0, "api", "--all", "--dry-run")
     assert "Plan:\n  1. b: api (not serving, or its calls fail)\n  2. a: api\n" in output

@@ -50,7 +50,7 @@ use crate::registry::Registry;
 use change::{commands::AdminCommands, configured::Configured};
 use hosting::{Hosting, admission::Admission};
 use p2p_identity::IdentityStore;
-use p2p_proto::v1::{ServiceState, UpstreamInfo};
+use p2p_proto::v1::{ServiceState, UpstreamInfo, WatchResult};
 use p2p_telemetry::Metrics;
 use p2p_transport::error::Fault;
 use p2p_types::{NodeId, ServiceName};
@@ -144,7 +144,7 @@ impl Upstreams {
     }
 
     /// Enables, drains or disables upstreams. The state survives restarts. An upstream that is enabled again gets calls once a
-    /// new check passes.
+    /// new check passes, and its failed watch is forgotten.
     ///
     /// # Errors
     ///
@@ -155,7 +155,19 @@ impl Upstreams {
         state: ServiceState,
         actor: String,
     ) -> Result<(), Fault> {
+        if state == ServiceState::Serving {
+            change::failed_watches::forget(&self.hosting, &selector).await?;
+        }
         self.commands.change_state_if(selector, state, actor, |_| true).await
+    }
+
+    /// Stores how a deploy's watch of the upstreams among `selectors` has ended.
+    ///
+    /// # Errors
+    ///
+    /// If the change cannot be saved.
+    pub async fn record_watch(&self, selectors: &[Selector], results: &[WatchResult]) -> Result<(), Fault> {
+        change::failed_watches::record(&self.hosting, selectors, results).await
     }
 
     /// Ends the open streams of upstreams with UNAVAILABLE, and returns their number.

@@ -12,7 +12,7 @@ use p2p_config::{
     service::{DecodedSettings, EncodedSettings, HEALTH_INTERVAL, HEALTH_INTERVALS},
 };
 use p2p_persist::{Loaded, PersistError, StateDirectory, StateFile};
-use p2p_proto::v1::ServiceState;
+use p2p_proto::v1::{ServiceState, WatchFailure};
 use p2p_transport::error::{Fault, Reason};
 use p2p_types::{lock, unix::since_epoch};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,13 @@ pub(super) struct Stored {
     /// The descriptor sets of the registrations, each stored once.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) descriptor_sets: DescriptorSets,
+    /// Release 0.11.0 ignores this field, and drops it at its next change.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    failed_watches: FailedWatches,
 }
+
+/// The number of a `WatchFailure` for each service that has failed a deploy's watch, by the keys of [`Stored::services`].
+type FailedWatches = BTreeMap<String, i32>;
 
 /// Descriptor sets in base64, by the SHA-256 of that text in base64.
 type DescriptorSets = BTreeMap<String, String>;
@@ -62,6 +68,24 @@ impl Stored {
     /// Removes everything about a service.
     pub(super) fn remove(&mut self, service: &str) {
         self.services.remove(service);
+        self.failed_watches.remove(service);
+    }
+
+    /// Applies `changes` to the failed watches, and drops those of services that are neither `hosted` nor stored.
+    pub(super) fn set_failed_watches(
+        &mut self,
+        changes: Vec<(String, WatchFailure)>,
+        hosted: &BTreeSet<String>,
+    ) {
+        for (service, failure) in changes {
+            if failure == WatchFailure::Unspecified {
+                self.failed_watches.remove(&service);
+            } else {
+                self.failed_watches.insert(service, failure.into());
+            }
+        }
+        self.failed_watches
+            .retain(|service, _| hosted.contains(service) || self.services.contains_key(service));
     }
 
     /// Removes a registration. If the service is drained or disabled, that state stays.
@@ -253,11 +277,21 @@ pub(super) struct Store {
     file: Arc<Mutex<ServiceFile>>,
     /// Held for a whole change, from its checks to its effect in memory.
     change_lock: tokio::sync::Mutex<()>,
+    /// A copy from the file, so that listing the services never waits for the disk.
+    failed_watches: Arc<Mutex<FailedWatches>>,
 }
 
 impl Store {
     pub(super) fn new(file: ServiceFile) -> Self {
-        Self { file: Arc::new(Mutex::new(file)), change_lock: tokio::sync::Mutex::default() }
+        let failed_watches = Arc::new(Mutex::new(file.stored.failed_watches.clone()));
+        Self { file: Arc::new(Mutex::new(file)), change_lock: tokio::sync::Mutex::default(), failed_watches }
+    }
+
+    /// How `service` has failed a deploy's watch; `Unspecified` if it has not.
+    pub(super) fn failed_watch(&self, service: &str) -> WatchFailure {
+        let Some(&number) = lock(&self.failed_watches).get(service) else { return WatchFailure::Unspecified };
+        // A kind that only a newer release knows is still a failure.
+        WatchFailure::try_from(number).unwrap_or(WatchFailure::FailedCalls)
     }
 
     /// Waits for the exclusive right to change the configuration, a registration or a state, so that disk and memory agree.
@@ -273,7 +307,14 @@ impl Store {
     /// Applies `change` durably, or not at all.
     pub(super) async fn save(&self, change: impl FnOnce(&mut Stored) + Send + 'static) -> Result<(), Fault> {
         let file = self.file.clone();
-        let saved = tokio::task::spawn_blocking(move || lock(&file).change(change)).await;
+        let failed_watches = self.failed_watches.clone();
+        let saved = tokio::task::spawn_blocking(move || {
+            let mut file = lock(&file);
+            let result = file.change(change);
+            lock(&failed_watches).clone_from(&file.stored.failed_watches);
+            result
+        })
+        .await;
         saved.map_err(Fault::internal)?.map_err(|error| {
             Fault::new(Reason::Precondition, format!("nothing was changed; it could not be saved: {error}"))
         })
@@ -375,6 +416,22 @@ mod tests {
             file.change(|stored| stored.remove(name)).unwrap();
         }
         assert!(size() < 100, "{}", size());
+    }
+
+    #[tokio::test]
+    async fn a_failed_watch_survives_a_restart_and_goes_with_its_service() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = StateDirectory::open(home.path()).unwrap();
+        let changes =
+            ["api", "gone"].map(|service| (service.to_owned(), WatchFailure::ClientErrors)).to_vec();
+        let hosted = BTreeSet::from(["api".to_owned()]);
+        file(&directory).change(|stored| stored.set_failed_watches(changes, &hosted)).unwrap();
+
+        let store = Store::new(file(&directory));
+        assert_eq!(store.failed_watch("api"), WatchFailure::ClientErrors);
+        assert_eq!(store.failed_watch("gone"), WatchFailure::Unspecified);
+        store.save(|stored| stored.remove("api")).await.unwrap();
+        assert_eq!(store.failed_watch("api"), WatchFailure::Unspecified);
     }
 
     #[test]

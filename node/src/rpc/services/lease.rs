@@ -55,6 +55,9 @@ impl DeployLeases {
             is_sole_host: !others.exist,
         };
         let state = leases.perform(&deploy, request.action(), &competition).await?;
+        if state.lease.is_some() && !request.watch_results.is_empty() {
+            self.services.upstreams.record_watch(&deploy.selectors, &request.watch_results).await?;
+        }
 
         let mut services = self.services.list();
         services.retain(|service| covered.services.iter().any(|name| name.as_str() == service.name));

@@ -125,6 +125,8 @@ impl Upstream {
             Err(status) => return Ok(status.into_http()),
         };
 
+        let open_request = self.open_request(is_long_poll);
+
         // Get a connection before the body is read, so that a request of any size can still go to another instance.
         let pool = &self.channel.connector().http;
         if is_repetition {
@@ -158,6 +160,9 @@ impl Upstream {
         };
         // Any response shows that the server does not hang.
         self.traffic.hang_detector.reset();
+        if let Some(open_request) = open_request {
+            open_request.begin_response();
+        }
         if is_last_of_client {
             connection.client_is_done();
         }

@@ -7,10 +7,12 @@
 //! | `new_provider` | the warnings for a node that begins to provide a service |
 //! | `passwordless` | the warning for a database that asks for no password |
 //! | `commands` `dropped` | commands of admins: register, deregister, set the state; what registering again loses |
+//! | `failed_watches` | how instances have failed the watch of a deploy |
 
 pub(super) mod commands;
 pub(super) mod configured;
 pub(super) mod dropped;
+pub(super) mod failed_watches;
 mod listing;
 pub(super) mod new_provider;
 pub(super) mod passwordless;

@@ -33,7 +33,7 @@ use p2p_config::{SeedHost, UpstreamAddress, format_duration};
 use p2p_proto::{
     Timestamp,
     health::health_check_response::ServingStatus,
-    v1::{DeployLease, LeasePhase, ServiceState, UpstreamInfo},
+    v1::{DeployLease, LeasePhase, ServiceState, UpstreamInfo, WatchFailure},
 };
 use p2p_transport::connect::may_be_rejection;
 use p2p_types::{Database, Protocol, ServiceName, unix::since_epoch};
@@ -607,6 +607,7 @@ impl Hosted {
         };
         let source = self.upstream.channel.connector().dialler.source();
         let hanging_since = self.upstream.traffic.hang_detector.hanging_since();
+        let calls = &self.upstream.traffic.calls;
         UpstreamInfo {
             source_address: source.map(|ip| ip.to_string()).unwrap_or_default(),
             name: id.name.to_string(),
@@ -639,7 +640,9 @@ impl Hosted {
             advice: self.advice(),
             login_problem: self.login_problem(),
             health_timeout_ms: u64::try_from(settings.health_timeout.as_millis()).unwrap_or(u64::MAX),
-            calls: Some(self.upstream.traffic.calls.counts()),
+            calls: Some(calls.counts()),
+            responses: if settings.protocol() == Protocol::Tcp { None } else { Some(calls.responses()) },
+            failed_watch: WatchFailure::Unspecified.into(),
             awaits_response: self.awaits_response(),
             missed_check: self.problem.is_none() && self.health.has_missed_check(),
             may_stand_by: settings.declares_standby()

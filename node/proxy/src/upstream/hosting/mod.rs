@@ -138,7 +138,10 @@ impl Hosting {
         let mut all = Vec::new();
         for (id, hosted) in self.services().iter() {
             let offer = offer(id, &hosted.upstream.settings, hosted.learned.as_ref());
-            all.extend(offer.names().map(|name| (name.clone(), hosted.info_of(name))));
+            let failed_watch = self.store.failed_watch(&id.to_string()).into();
+            for name in offer.names() {
+                all.push((name.clone(), UpstreamInfo { failed_watch, ..hosted.info_of(name) }));
+            }
         }
         all
     }

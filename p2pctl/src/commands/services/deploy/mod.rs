@@ -12,7 +12,7 @@
 //! | [`lease`] | a step's lease: its turn among other deploys, its renewal and its end |
 //! | [`restart`] | the phases of one step |
 //! | [`drain_wait`] | how long the calls in flight may take |
-//! | [`probation`] | the period of `--min-healthy` |
+//! | [`probation`] [`verdict`] | the period of `--min-healthy`, and what its calls say about the release |
 //! | [`command`] [`input`] [`descendants`] | the user's command, its standard input, and the processes that it starts |
 //! | [`unserved`] | the count of the calls that found no instance during the deploy |
 //! | [`plan`] [`progress`] [`report`] | the output before, during and after the steps |
@@ -31,6 +31,7 @@ mod restart;
 mod rollout;
 mod routing;
 mod unserved;
+mod verdict;
 
 use crate::{
     error::{Failure, Outcome},
@@ -59,6 +60,7 @@ use unserved::UnservedCalls;
 /// {instance} with its name. Every run of the command gets the same standard input.
 ///
 /// After the restart, an instance must stay healthy for --min-healthy, and most of its calls must succeed.
+/// It also fails if it answers no request, or almost only with 4xx although that is unusual for the service.
 ///
 /// The deploy stops at the first failure. A drain ends within 15 seconds of the deploy, even if p2pctl is
 /// killed. Only an instance whose calls fail the watch, while those of another instance succeed, stays drained.
@@ -165,6 +167,9 @@ pub(crate) async fn run(args: &DeployArgs, session: &Session<'_>, output: &Outpu
         let unserved = UnservedCalls::start(&fleet.connection, &args.names).await;
         result = Rollout::run(args, routing, &mut report).await;
         report.unserved_calls = unserved.count().await;
+    }
+    if let Some(note) = report.missing_evidence() {
+        output.note(&note);
     }
     if let Some(calls @ 1..) = report.unserved_calls {
         output.note(&format!(

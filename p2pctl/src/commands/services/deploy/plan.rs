@@ -27,12 +27,12 @@ pub(super) fn print_left_out(left_out: &[LeftOut], output: &Output) {
     }
 }
 
-/// Whether the health check of `instance` sends no request. `auto` sends one only to a gRPC server, or to a TCP server that was
-/// declared as a known `database`, such as postgres or redis.
+/// Whether the health check of `instance` sends no request. `auto` sends one to a gRPC server, to a TCP server that was declared
+/// as a known `database`, and to an HTTP server if its node is recent enough to count `responses`.
 fn has_weak_check(instance: &Instance) -> bool {
     match instance.info.health.as_str() {
         "tcp" | "none" => true,
-        "auto" => !instance.is_grpc && instance.info.database.is_empty(),
+        "auto" => !instance.is_grpc && instance.info.database.is_empty() && instance.info.responses.is_none(),
         _ => false,
     }
 }

@@ -1,9 +1,14 @@
 //! The period of `--min-healthy`, in which a new instance must stay healthy and its calls must succeed.
 //!
-//! `watch` lets the period pass, and fails as soon as an instance is unhealthy. `require_successful_calls` then judges the calls.
-//! Calls are *in doubt* if most have failed, but they are too few to tell a warm-up from a bad release.
-//! `enabled` has the instances on probation: those that the deploy has just enabled again.
+//! `watch` lets the period pass, and fails as soon as an instance is unhealthy. It then gathers the evidence on which
+//! [`verdict`](super::verdict) judges the calls. `enabled` has the instances on probation: those that the deploy has just enabled
+//! again. Their `step` has them as they were before the drain.
 
+use super::{
+    DeployArgs,
+    fleet::DeployStep,
+    verdict::{Baseline, Evidence, FAILED_CALLS_MIN, Symptom, Verdict},
+};
 use crate::{
     commands::services::{
         state::{LeaseClient, POLL_INTERVAL, WatchedServices, serving::unready_reason},
@@ -13,18 +18,10 @@ use crate::{
     output::printable,
     session::{Session, is_transient},
 };
-use p2p_proto::v1::{CallCounts, LeaseAction, ServiceInfo, ServiceState, UpstreamInfo};
+use p2p_proto::v1::{LeaseAction, ServiceInfo, ServiceState, UpstreamInfo, WatchFailure, WatchResult};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The number of failed calls that is evidence of a bad release. Entry nodes eject an instance after about five errors, so a bad
-/// release may never get more calls.
-const FAILED_CALLS_MIN: u64 = 3;
-/// The number of calls that distinguishes errors during a warm-up from a bad release.
-const CONCLUSIVE_CALLS: u64 = 10;
-/// How much longer an instance is watched while most of its few calls have failed. From its first error, the balancer gives it
-/// only one in twelve of its calls.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may be unreachable before its instances are considered failed.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the result of a check, beyond the check's own timeout.
@@ -39,26 +36,26 @@ pub(super) fn latest_calls_fail(upstream: &UpstreamInfo) -> bool {
     upstream.calls.is_some_and(|calls| calls.failed_in_a_row >= FAILED_CALLS_MIN)
 }
 
-/// Whether so many of the `calls` have failed that the release is bad.
-fn are_mostly_failures(calls: CallCounts) -> bool {
-    calls.failed >= FAILED_CALLS_MIN && calls.failed > calls.ended / 2
+/// An instance whose calls have failed the watch.
+pub(super) struct Rejection {
+    /// What its node must remember.
+    pub(super) result: WatchResult,
+    pub(super) failure: Failure,
+    /// Whether it was drained after an earlier watch, and nothing has cleared it.
+    pub(super) keeps_drain: bool,
 }
 
-/// Whether most of the `calls` have failed, but more calls could clear the release. They cannot if all calls have failed, and
-/// these are at least `FAILED_CALLS_MIN`.
-fn are_in_doubt(calls: CallCounts) -> bool {
-    let have_all_failed = calls.ended >= FAILED_CALLS_MIN && calls.failed == calls.ended;
-    calls.failed > calls.ended / 2 && calls.ended < CONCLUSIVE_CALLS && !have_all_failed
-}
-
-/// Watches instances that have just become healthy for `period`, or longer while their calls are in doubt, and then has them
-/// checked once more. Calls are judged only afterwards, so that a few errors while a server warms up do not decide.
+/// Watches instances that have just become healthy for `--min-healthy`, or longer while a verdict is undecided, and then has them
+/// checked once more. Calls are judged only afterwards, so that a few errors while a server warms up do not decide. Returns the
+/// instances whose calls have failed the watch.
 pub(super) async fn watch(
     enabled: &mut WatchedServices<'_>,
+    step: &DeployStep,
     lease_client: &LeaseClient,
-    period: Duration,
+    args: &DeployArgs,
     session: &Session<'_>,
-) -> Result<(), Failure> {
+) -> Result<Vec<Rejection>, Failure> {
+    let period = args.min_healthy;
     let started_at = Instant::now();
     // 1. The period itself.
     while started_at.elapsed() < period {
@@ -66,24 +63,33 @@ pub(super) async fn watch(
         refresh(enabled, session).await?;
         require_health(enabled, started_at)?;
     }
-    // 2. Up to `DOUBT_TIMEOUT` beyond the period, to collect more calls.
-    let is_in_doubt = |enabled: &WatchedServices<'_>| {
-        enabled.upstreams().iter().any(|(upstream, _)| upstream.calls.is_some_and(are_in_doubt))
+    let overtime = || started_at.elapsed().saturating_sub(period);
+    let is_undecided = |enabled: &WatchedServices<'_>| {
+        let upstreams = enabled.upstreams();
+        upstreams.iter().any(|(upstream, _)| {
+            evidence_of(upstream, step).judge(overtime(), args.wait) == Verdict::Undecided
+        })
     };
-    while is_in_doubt(enabled) && started_at.elapsed() < period + DOUBT_TIMEOUT {
-        sleep(POLL_INTERVAL).await;
-        refresh(enabled, session).await?;
-        require_health(enabled, started_at)?;
-    }
-    // 3. A new health check, which is repeated if it gets no response.
-    for _ in 0..FINAL_CHECKS {
-        check_again(enabled, lease_client, session).await?;
-        require_health(enabled, started_at)?;
-        if !enabled.upstreams().iter().any(|(upstream, _)| upstream.missed_check) {
-            break;
+    loop {
+        // 2. Overtime, to collect more calls. Every verdict is decided after a bounded time.
+        while is_undecided(enabled) {
+            sleep(POLL_INTERVAL).await;
+            refresh(enabled, session).await?;
+            require_health(enabled, started_at)?;
+        }
+        // 3. A new health check, which is repeated if it gets no response.
+        for _ in 0..FINAL_CHECKS {
+            check_again(enabled, lease_client, session).await?;
+            require_health(enabled, started_at)?;
+            if !enabled.upstreams().iter().any(|(upstream, _)| upstream.missed_check) {
+                break;
+            }
+        }
+        // The first call may have arrived during the check.
+        if !is_undecided(enabled) {
+            return Ok(rejections(enabled, step, lease_client, overtime(), args.wait).await);
         }
     }
-    Ok(())
 }
 
 /// Has the node check the instances now, and waits for the results.
@@ -137,40 +143,109 @@ fn require_health(enabled: &WatchedServices<'_>, started_at: Instant) -> Result<
     Ok(())
 }
 
-/// Fails if the calls of an instance have mostly failed, or get no response.
-pub(super) fn require_successful_calls(enabled: &WatchedServices<'_>) -> Result<(), Failure> {
+/// `watched` as it was before the drain.
+fn before_drain<'a>(watched: &UpstreamInfo, step: &'a DeployStep) -> Option<&'a UpstreamInfo> {
+    let mut before = step.instances.iter().map(|instance| &instance.info);
+    before.find(|before| before.name == watched.name && before.instance == watched.instance)
+}
+
+fn evidence_of(watched: &UpstreamInfo, step: &DeployStep) -> Evidence {
+    Evidence::new(before_drain(watched, step).unwrap_or(&UpstreamInfo::default()), watched)
+}
+
+/// The instances that fail their watch after this much `overtime`.
+async fn rejections(
+    enabled: &WatchedServices<'_>,
+    step: &DeployStep,
+    lease_client: &LeaseClient,
+    overtime: Duration,
+    wait: Duration,
+) -> Vec<Rejection> {
+    let mut rejections = Vec::new();
     for (upstream, service) in enabled.upstreams() {
-        let calls = upstream.calls.unwrap_or_default();
-        let symptom = if are_mostly_failures(calls) {
-            format!("{} of its {} calls have failed", calls.failed, calls.ended)
-        } else if upstream.hangs {
-            "it responds to no request".to_owned()
-        } else {
-            continue;
-        };
-        let name = with_instance(&service.name, &upstream.instance);
-        return Err(Failure::other(printable(&format!("{name} passes its health check, but {symptom}")))
-            .line("If calls fail with the old release, too, deploy with --min-healthy 0."));
+        let mut evidence = evidence_of(upstream, step);
+        if evidence.has_almost_only_client_errors() {
+            evidence.others = Baseline::of(&other_instances(service, enabled, lease_client).await);
+        }
+        let Verdict::Fails(symptom) = evidence.judge(overtime, wait) else { continue };
+        let was_drained =
+            before_drain(upstream, step).is_some_and(|before| before.state() == ServiceState::Draining);
+        rejections.push(Rejection {
+            result: watch_result(upstream, evidence.failure_of(symptom)),
+            failure: describe(symptom, upstream, service),
+            keeps_drain: was_drained && symptom == Symptom::NotCleared,
+        });
     }
-    Ok(())
+    rejections
+}
+
+fn describe(symptom: Symptom, upstream: &UpstreamInfo, service: &ServiceInfo) -> Failure {
+    const OLD_RELEASE_FAILS: &str = "If calls fail with the old release, too, deploy with --min-healthy 0.";
+    let calls = upstream.calls.unwrap_or_default();
+    let client_errors = upstream.responses.unwrap_or_default().client_errors;
+    let (reason, advice) = match symptom {
+        Symptom::FailedCalls => {
+            (format!("{} of its {} calls have failed", calls.failed, calls.ended), OLD_RELEASE_FAILS)
+        }
+        Symptom::Hangs => ("it responds to no request".to_owned(), OLD_RELEASE_FAILS),
+        Symptom::NoResponse => (
+            "it has answered none of its open requests".to_owned(),
+            "If it needs more time, raise --wait. If they are long polls, set `long_poll` on their route.",
+        ),
+        Symptom::ClientErrors => (
+            format!(
+                "{client_errors} of its {} responses are 4xx, unlike the service's usual responses",
+                calls.ended
+            ),
+            "If that is intended, deploy with --min-healthy 0.",
+        ),
+        Symptom::NotCleared => (
+            "it has failed its last watch, and no response has shown that it works now".to_owned(),
+            "Deploy again while it gets calls, or skip the watch with --min-healthy 0.",
+        ),
+    };
+    let name = with_instance(&service.name, &upstream.instance);
+    Failure::other(printable(&format!("{name} passes its health check, but {reason}"))).line(advice)
+}
+
+fn watch_result(upstream: &UpstreamInfo, failure: WatchFailure) -> WatchResult {
+    WatchResult { name: upstream.name.clone(), instance: upstream.instance.clone(), failure: failure.into() }
+}
+
+/// What the node must store after the watch: the `rejections`, and that the other instances no longer have a failed watch.
+pub(super) fn results(enabled: &WatchedServices<'_>, rejections: &[Rejection]) -> Vec<WatchResult> {
+    let mut results: Vec<_> = rejections.iter().map(|rejection| rejection.result.clone()).collect();
+    for (upstream, _) in enabled.upstreams() {
+        let is_rejected =
+            results.iter().any(|result| result.name == upstream.name && result.instance == upstream.instance);
+        if !is_rejected && upstream.failed_watch() != WatchFailure::Unspecified {
+            results.push(watch_result(upstream, WatchFailure::Unspecified));
+        }
+    }
+    results
 }
 
 /// Whether each service of the `watched` instances has another instance whose latest calls have succeeded. If all fail, the
 /// cause may be a database, and a lasting drain would only add to the outage.
 pub(super) async fn do_others_succeed(watched: &WatchedServices<'_>, lease_client: &LeaseClient) -> bool {
-    let upstreams = watched.upstreams();
-    for (_, service) in &upstreams {
-        let is_watched = |other: &UpstreamInfo| upstreams.iter().any(|(own, _)| *own == other);
-        let succeeds_here = service.upstreams.iter().any(|other| !is_watched(other) && succeeds(other));
-        if !succeeds_here && !succeeds_elsewhere(service, lease_client).await {
+    for (_, service) in watched.upstreams() {
+        if !other_instances(service, watched, lease_client).await.iter().any(succeeds) {
             return false;
         }
     }
     true
 }
 
-/// Whether the calls of `service` succeed at another node. Asks at most [`OTHER_PROVIDERS_MAX`] nodes.
-async fn succeeds_elsewhere(service: &ServiceInfo, lease_client: &LeaseClient) -> bool {
+/// The enabled instances of `service` that are not `watched`: at its own node, and at up to [`OTHER_PROVIDERS_MAX`] other nodes.
+async fn other_instances(
+    service: &ServiceInfo,
+    watched: &WatchedServices<'_>,
+    lease_client: &LeaseClient,
+) -> Vec<UpstreamInfo> {
+    let watched = watched.upstreams();
+    let mut others = service.upstreams.clone();
+    others.retain(|other| !watched.iter().any(|(own, _)| *own == other));
+
     let mut nodes = Vec::new();
     for provider in &service.providers {
         if provider.node_id != lease_client.node.as_str() && provider.state() == ServiceState::Serving {
@@ -180,12 +255,11 @@ async fn succeeds_elsewhere(service: &ServiceInfo, lease_client: &LeaseClient) -
     nodes.dedup();
     for node in nodes.into_iter().take(OTHER_PROVIDERS_MAX) {
         let Ok(services) = lease_client.connection.list_services_at(node).await else { continue };
-        let Some(listed) = services.iter().find(|listed| listed.name == service.name) else { continue };
-        if listed.upstreams.iter().any(succeeds) {
-            return true;
-        }
+        let Some(listed) = services.into_iter().find(|listed| listed.name == service.name) else { continue };
+        others.extend(listed.upstreams);
     }
-    false
+    others.retain(|other| other.state() == ServiceState::Serving);
+    others
 }
 
 /// Whether `upstream` gets calls, and its latest call has succeeded.
@@ -193,37 +267,4 @@ pub(super) fn succeeds(upstream: &UpstreamInfo) -> bool {
     let calls = upstream.calls.unwrap_or_default();
     let gets_calls = upstream.state() == ServiceState::Serving && upstream.healthy && !upstream.hangs;
     gets_calls && calls.ended > 0 && calls.failed_in_a_row == 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_release_fails_with_three_failed_calls_that_are_more_than_half() {
-        for (failed, ended, is_bad) in [
-            (0, 0, false),
-            (2, 2, false),
-            (3, 3, true),
-            (3, 6, false),
-            (5, 7, true),
-            (5, 10, false),
-            (6, 10, true),
-            (6, 11, true),
-            (50, 1000, false),
-        ] {
-            let calls = CallCounts { ended, failed, failed_in_a_row: 0 };
-            assert_eq!(are_mostly_failures(calls), is_bad, "{failed} of {ended}");
-        }
-    }
-
-    #[test]
-    fn the_watch_goes_on_while_most_of_a_few_calls_have_failed() {
-        for (failed, ended, goes_on) in
-            [(0, 0, false), (1, 1, true), (1, 2, false), (3, 3, false), (5, 7, true), (8, 10, false)]
-        {
-            let calls = CallCounts { ended, failed, failed_in_a_row: 0 };
-            assert_eq!(are_in_doubt(calls), goes_on, "{failed} of {ended}");
-        }
-    }
 }

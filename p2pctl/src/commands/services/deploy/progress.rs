@@ -6,7 +6,7 @@ use super::{fleet::StepId, routing::NewCalls};
 use crate::output::{Output, printable};
 use p2p_config::format_duration;
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     time::{Duration, Instant},
 };
 use tokio::time::sleep;
@@ -50,11 +50,13 @@ pub(super) struct StepProgress<'a> {
     output: &'a Output,
     /// The phases so far, each with its start time.
     phases: RefCell<Vec<(Phase, Instant)>>,
+    /// Whether the watch saw no call of one of the step's instances.
+    has_seen_no_call: Cell<bool>,
 }
 
 impl<'a> StepProgress<'a> {
     pub(super) fn new(step: &'a StepId, output: &'a Output) -> Self {
-        Self { step, output, phases: RefCell::default() }
+        Self { step, output, phases: RefCell::default(), has_seen_no_call: Cell::new(false) }
     }
 
     pub(super) fn print(&self, text: &str) {
@@ -82,6 +84,16 @@ impl<'a> StepProgress<'a> {
             end = *started_at;
         }
         self.print(&format!("{result} after {:.1}s ({})", total.as_secs_f64(), parts.join(", ")));
+    }
+
+    /// Prints that the watch saw no call of `instance`, and remembers that for the deploy's report.
+    pub(super) fn report_no_call(&self, instance: &str) {
+        self.has_seen_no_call.set(true);
+        self.print(&format!("the watch saw no call of {instance}"));
+    }
+
+    pub(super) fn has_seen_no_call(&self) -> bool {
+        self.has_seen_no_call.get()
     }
 
     pub(super) fn has_drained(&self) -> bool {

@@ -21,6 +21,8 @@ pub(super) struct DeployReport {
     /// The steps whose command has not started.
     untouched: Vec<StepId>,
     left_out: Vec<LeftOut>,
+    /// The deployed steps that have an instance of which the watch saw no call.
+    watched_without_calls: Vec<StepId>,
     /// The calls that have found no instance during the deploy; `None` if that is not known.
     pub(super) unserved_calls: Option<u64>,
 }
@@ -33,6 +35,7 @@ impl DeployReport {
             failed: Vec::new(),
             untouched: fleet.steps.iter().map(|step| step.id.clone()).collect(),
             left_out: fleet.left_out.clone(),
+            watched_without_calls: Vec::new(),
             unserved_calls: None,
         }
     }
@@ -58,6 +61,21 @@ impl DeployReport {
     pub(super) fn mark_deployed(&mut self, step: &StepId) {
         self.remove(step);
         self.deployed.push(step.clone());
+    }
+
+    pub(super) fn mark_watched_without_calls(&mut self, step: &StepId) {
+        self.watched_without_calls.push(step.clone());
+    }
+
+    /// A note about the steps that have passed without evidence, if there are any.
+    pub(super) fn missing_evidence(&self) -> Option<String> {
+        if self.watched_without_calls.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "The watch saw no call on {}, so only health checks have tested the release there.",
+            listed(&self.watched_without_calls)
+        ))
     }
 
     pub(super) fn mark_left_out(&mut self, step: &StepId, reason: LeftOutReason) {

@@ -12,6 +12,7 @@ use super::{
     lease, probation,
     progress::{Phase, StepProgress},
     routing::NewCalls,
+    verdict,
 };
 use crate::{
     commands::services::{
@@ -26,7 +27,7 @@ use crate::{
 };
 use p2p_client::ErrorKind;
 use p2p_config::format_duration;
-use p2p_proto::v1::{LeaseAction, LeasePhase, LeaseResponse, ServiceState};
+use p2p_proto::v1::{LeaseAction, LeasePhase, LeaseResponse, ServiceState, WatchResult};
 use std::time::{Duration, Instant};
 
 pub(super) struct Restart<'a> {
@@ -162,17 +163,30 @@ impl Restart<'_> {
 
         let period = self.args.min_healthy;
         if period.is_zero() {
+            self.store_results(probation::results(&enabled, &[])).await;
             return Ok(names);
         }
         self.progress
             .start_phase(Phase::MinHealthy, &format!("healthy; watching it for {}", format_duration(period)));
-        probation::watch(&mut enabled, self.lease_client, period, self.session).await?;
-        if let Err(failure) = probation::require_successful_calls(&enabled) {
-            let stays_drained = probation::do_others_succeed(&enabled, self.lease_client).await;
-            return Err(BadRelease { failure, stays_drained });
+        let rejections =
+            probation::watch(&mut enabled, self.step, self.lease_client, self.args, self.session).await?;
+        self.store_results(probation::results(&enabled, &rejections)).await;
+        if let Some(rejection) = rejections.into_iter().next() {
+            let stays_drained =
+                rejection.keeps_drain || probation::do_others_succeed(&enabled, self.lease_client).await;
+            return Err(BadRelease { failure: rejection.failure, stays_drained });
         }
         self.print_call_counts(&enabled);
         Ok(names)
+    }
+
+    /// Has the node remember the `results` of the watch. They matter only to the next deploy, so an error is just a warning.
+    async fn store_results(&self, results: Vec<WatchResult>) {
+        if !results.is_empty()
+            && let Err(error) = self.lease_client.store_watch_results(results).await
+        {
+            self.progress.print(&format!("warning: the result of the watch could not be stored: {error}"));
+        }
     }
 
     /// Ends the drain. Until `--wait` after `started_at`, waits for a node that reboots, and for a service that registers again.
@@ -218,6 +232,10 @@ impl Restart<'_> {
         for (upstream, service) in watched.upstreams() {
             let Some(calls) = upstream.calls else { continue };
             let name = with_instance(&service.name, &upstream.instance);
+            if verdict::has_had_no_call(upstream) {
+                self.progress.report_no_call(&name);
+                continue;
+            }
             let ended = count_of_calls(calls.ended);
             self.progress.print(&format!("{name} has had {ended}, of which {} failed", calls.failed));
         }

@@ -226,6 +226,9 @@ impl<'a> Rollout<'a> {
             if let PhasesOutcome::Deployed { enabled } = outcome {
                 self.slowest_step = self.slowest_step.max(started_at.elapsed());
                 self.report.mark_deployed(&step.id);
+                if progress.has_seen_no_call() {
+                    self.report.mark_watched_without_calls(&step.id);
+                }
                 self.deployed.push(step.with_only(&enabled));
                 return Ok(());
             }

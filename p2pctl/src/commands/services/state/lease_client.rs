@@ -7,7 +7,7 @@
 use super::POLL_INTERVAL;
 use crate::{commands::services::Target, session::is_transient};
 use p2p_client::{CallError, Connection};
-use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse};
+use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse, WatchResult};
 use p2p_types::NodeId;
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -73,6 +73,14 @@ impl LeaseClient {
     pub(in crate::commands::services) async fn forecast(&self) -> Result<LeaseResponse, CallError> {
         let request = LeaseRequest { check_shared: true, ..self.request.clone() };
         self.request(request).await
+    }
+
+    /// Has the node store how the watch of its instances has ended, without changing the lease.
+    pub(in crate::commands::services) async fn store_watch_results(
+        &self,
+        watch_results: Vec<WatchResult>,
+    ) -> Result<LeaseResponse, CallError> {
+        self.request(LeaseRequest { watch_results, ..self.request.clone() }).await
     }
 
     async fn request(&self, request: LeaseRequest) -> Result<LeaseResponse, CallError> {
