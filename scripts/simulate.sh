@@ -9,6 +9,7 @@
 #   scripts/simulate.sh vast [SIZES] [LOSS]           how fast one change spreads among 10,000 nodes; needs 20 GB of memory
 #   scripts/simulate.sh relays                        1,000 nodes, 90 % of them outbound-only, whose relays restart
 #   scripts/simulate.sh speed                         how long ten minutes of 1,000 nodes take
+#   scripts/simulate.sh leases [FIRST..END]           several deploys at once, under faults: 10,000 seeds
 #
 # With --debug first, it reuses the build of the tests.
 # A failing run prints its seed and its last events, and makes the exit code non-zero.
@@ -16,6 +17,7 @@ set -eu
 cd "$(dirname "$0")/.."
 
 build="--release -p p2p-gossip"
+[ "${1:-}" != leases ] || build="--release -p p2p-lease"
 if [ "${1:-}" = --debug ]; then
     build=--workspace
     shift
@@ -54,6 +56,10 @@ case $what in
         ;;
     relays) simulate relays::a_thousand ;;
     speed) simulate figures::speed ;;
+    leases)
+        # shellcheck disable=SC2086  # several words
+        LEASE_SEEDS=${2:-0..10000} cargo test $build --locked --lib every_seed_keeps_the_lease_invariants
+        ;;
     campaign)
         if [ $# -gt 1 ]; then
             campaign "$2" "${3:-3..65}"
@@ -64,5 +70,5 @@ case $what in
             exit "$code"
         fi
         ;;
-    *) echo "simulate.sh: unknown command $what; use campaign, figures, vast, relays or speed, or see --help" >&2; exit 2 ;;
+    *) echo "simulate.sh: unknown command $what; use campaign, figures, vast, relays, speed or leases, or see --help" >&2; exit 2 ;;
 esac

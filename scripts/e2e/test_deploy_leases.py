@@ -146,6 +146,62 @@ def test_a_drain_outlasts_a_restart_of_its_node_and_the_deploy_waits_for_that(fl
     fleet.awaits("a,b")
 
 
+def test_a_rollback_does_not_hide_the_failure_from_a_waiting_deploy(fleet: Fleet) -> None:
+    first = hold_at_a(fleet, "api", at="a")
+    second = fleet.cluster.run("second", fleet.line("api", at="b")).await_output("waiting for the deploy at a")
+    second.child.send_signal(signal.SIGSTOP)
+    try:
+        first.stop(signal.SIGTERM)
+        fleet.deploy(0, "api", at="a")
+    finally:
+        second.child.send_signal(signal.SIGCONT)
+    assert "the deploy at a, for which this one has waited, has failed" in exits(1, second)
+    assert fleet.restarted == ["a"]
+
+
+def test_a_deploy_keeps_waiting_while_the_node_of_the_first_restarts(fleet: Fleet) -> None:
+    first = hold_at_a(fleet, "api", at="a")
+    second = fleet.cluster.run("second", fleet.line("api", at="b")).await_output("waiting for the deploy at a")
+    fleet.nodes["a"].stop()
+    end_command("a")
+    # Meanwhile, the second deploy asks for its turn several times.
+    first.await_output("still waiting until it is healthy", timeout=2 * TIMEOUT)
+    assert second.child.poll() is None and "draining" not in second.output()
+    fleet.nodes["a"] = fleet.cluster.start("a", port=fleet.nodes["a"].port).await_ready()
+    exits(0, first)
+    exits(0, second)
+    assert fleet.restarted == ["b"]
+
+
+def test_a_lease_that_is_taken_again_during_the_command_drains(fleet: Fleet) -> None:
+    deploy = hold_at_a(fleet, "api", "--node=a")
+    fleet.nodes["a"].stop(signal.SIGKILL)
+    fleet.nodes["a"] = fleet.cluster.start("a", port=fleet.nodes["a"].port).await_ready()
+    deploy.await_output("it is taken again", timeout=2 * TIMEOUT)
+    assert "a(draining)" in fleet.services("a", "list")
+    end_command("a")
+    exits(0, deploy)
+
+
+def test_a_deploy_ends_only_the_drain_that_it_has_found(fleet: Fleet) -> None:
+    fleet.services("a", "drain", "api")
+    assert "was drained before, and is enabled now" in fleet.deploy(0, "api", "--node=a")
+    deploy = hold_at_a(fleet, "api", "--node=a")
+    fleet.services("a", "drain", "api")
+    end_command("a")
+    assert "api was set to draining meanwhile, and stays so" in exits(0, deploy)
+
+
+def test_a_name_at_localhost_is_the_same_process(fleet: Fleet) -> None:
+    for host in "ab":
+        fleet.services(host, "register", "raw", f"--upstream=tcp://localhost:{fleet.ports[host]}")
+    wait_for(lambda: fleet.services("a", "list").count(" a,b ") == 2, "both services")
+    deploy = hold_at_a(fleet, "api", "--node=a")
+    assert fleet.services("a", "list").count("a(draining),b") == 2
+    end_command("a")
+    exits(0, deploy)
+
+
 def test_a_host_that_arrives_is_deployed(new_cluster: NewCluster, stack: ExitStack) -> None:
     fleet = Fleet(new_cluster, stack, spares=["d"])
     deploy = hold_at_a(fleet)

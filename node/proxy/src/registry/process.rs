@@ -106,8 +106,8 @@ pub(crate) struct Process {
     pub(crate) not_serving: BTreeSet<ServiceName>,
     /// The other instances that it has stayed healthy beside, although only one should be healthy.
     pub(crate) healthy_beside: Vec<String>,
-    /// The lease of a deploy on it.
-    pub(crate) lease: Option<p2p_proto::v1::DeployLease>,
+    /// The leases of deploys on it.
+    pub(crate) leases: Vec<p2p_proto::v1::DeployLease>,
     /// Why its endpoint is ejected.
     pub(crate) ejection: Option<Ejection>,
     /// Which methods it accepts: only its listed methods, also methods that nobody lists, or all methods.

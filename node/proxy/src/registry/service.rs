@@ -171,7 +171,7 @@ impl LocalService {
             labels: process.offer.labels.clone(),
             ejection: process.ejection.map(|ejection| ejection.to_string()).unwrap_or_default(),
         });
-        let mut leases: Vec<_> = self.processes.iter().filter_map(|process| process.lease).collect();
+        let mut leases: Vec<_> = self.processes.iter().flat_map(|process| &process.leases).copied().collect();
         leases.sort_by_key(|lease| lease.id);
         leases.dedup();
         ServiceRecord {

@@ -39,7 +39,7 @@ pub(crate) fn host_orders(registry: &Registry, streaming: StreamingKind, state: 
         port_closed: false,
         not_serving: Default::default(),
         healthy_beside: Vec::new(),
-        lease: None,
+        leases: Vec::new(),
         ejection: None,
         coverage: Coverage::Unlisted,
         endpoint: registry.endpoint(&name, Transport::Peer),

@@ -42,7 +42,7 @@ pub(crate) use connection::http_client::{CLIENT_CONNECTION, CLOSED_CONNECTIONS, 
 pub use connection::{client_certificate::read_client_certificate, source::NodeNetwork};
 pub(crate) use definition::UpstreamId;
 pub use definition::{Definition, LoadError, Settings};
-pub use lease::{Competitors, Deploy, LeaseCoverage, LeaseState, Leases};
+pub use lease::{Deploy, LeaseCoverage, LeaseState, Leases};
 pub(crate) use problem::Problem;
 pub use state::ServiceFile;
 

@@ -503,6 +503,9 @@ impl AdminCommands {
                 }
                 self.hosting.check_anew(hosted);
             }
+            if hosted.requested_state != state {
+                p2p_types::lock(&self.hosting.leases).record_state_change(&id.to_string());
+            }
             hosted.requested_state = state;
             hosted.withdrawn_at = stored.get(&id.to_string()).and_then(StoredService::withdrawn_at);
             self.hosting.publish_state(&mut services, id);

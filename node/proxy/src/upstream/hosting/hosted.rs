@@ -83,8 +83,8 @@ pub(crate) struct Hosted {
     pub(crate) requested_state: ServiceState,
     /// When it was drained or disabled, if it is. The state file has this time, too, so that it survives a restart.
     pub(crate) withdrawn_at: Option<SystemTime>,
-    /// The lease of a deploy on its process.
-    pub(crate) deploy_lease: Option<DeployLease>,
+    /// The leases of deploys on its process. All but one have failed.
+    pub(crate) deploy_leases: Vec<DeployLease>,
     /// Its methods; `None` until a check has discovered them.
     pub(crate) learned: Option<Learned>,
     /// Whether a check has passed, which shows that its settings fit its server.
@@ -181,7 +181,7 @@ impl Hosted {
             registrant,
             requested_state,
             withdrawn_at: None,
-            deploy_lease: None,
+            deploy_leases: Vec::new(),
             failing_since: None,
             remedy: None,
             learned: None,
@@ -228,14 +228,24 @@ impl Hosted {
         is_silent && self.lease().is_some_and(|lease| self.lease_renewed.elapsed() > lease)
     }
 
-    /// The address of its process, which other registrations may share.
+    /// The address of its process, which other registrations may share. `localhost` and ::1 are written as 127.0.0.1.
     pub(crate) fn address(&self) -> String {
-        self.upstream.settings.upstream.to_string()
+        let mut address = self.upstream.settings.upstream.clone();
+        if let UpstreamAddress::Tcp(url) = &mut address {
+            let is_localhost = match &url.address.host {
+                SeedHost::Ip(ip) => *ip == Ipv6Addr::LOCALHOST,
+                SeedHost::Name(name) => name == "localhost",
+            };
+            if is_localhost {
+                url.address.host = SeedHost::Ip(Ipv4Addr::LOCALHOST.into());
+            }
+        }
+        address.to_string()
     }
 
     /// The state that an admin or a deploy wants: serving, draining or disabled.
     pub(crate) fn desired_state(&self) -> ServiceState {
-        let is_deployed = self.deploy_lease.is_some_and(|lease| lease.phase() == LeasePhase::Draining);
+        let is_deployed = self.deploy_leases.iter().any(|lease| lease.phase() == LeasePhase::Draining);
         if self.requested_state == ServiceState::Serving && is_deployed {
             ServiceState::Draining
         } else {
@@ -284,7 +294,7 @@ impl Hosted {
         published.state == availability.state
             && published.unresponsive == availability.unresponsive
             && published.port_closed == availability.port_closed
-            && published.lease == self.deploy_lease
+            && published.leases == self.deploy_leases
             && published.not_serving == self.not_serving
             && published.healthy_beside == self.healthy_beside()
             && published.ejection == published.endpoint.ejection()

@@ -34,7 +34,6 @@ use super::{
         channel::{self, Channel},
         own::OwnAddresses,
     },
-    lease::LeaseTable,
     metrics::UpstreamMetrics,
     problem::Problem,
     schema::learn::Learned,
@@ -47,6 +46,7 @@ use crate::{
 use admission::Admission;
 use hosted::{Availability, FirstCheck, Hosted, PortTest, offer};
 use p2p_balancer::{Condition, instance::Check};
+use p2p_lease::LeaseTable;
 use p2p_proto::v1::{Coverage, ServiceState, UpstreamInfo};
 use p2p_telemetry::Metrics;
 use p2p_transport::error::Fault;
@@ -196,16 +196,16 @@ impl Hosting {
         self.start_checks(hosted);
     }
 
-    /// Gives each upstream the lease that covers it now. An upstream whose drain has ended gets calls once a new check passes.
+    /// Gives each upstream the leases that cover it now. An upstream whose drain has ended gets calls once a new check passes.
     pub(super) fn apply_leases(self: &Arc<Self>, services: &mut HostedById) {
         let mut changed = Vec::new();
         for (id, hosted) in services.iter_mut() {
-            let lease = lock(&self.leases).covering(&id.to_string(), &hosted.address());
-            if lease == hosted.deploy_lease {
+            let leases = lock(&self.leases).covering(&id.to_string(), &hosted.address());
+            if leases == hosted.deploy_leases {
                 continue;
             }
             let was_withdrawn = hosted.desired_state() != ServiceState::Serving;
-            hosted.deploy_lease = lease;
+            hosted.deploy_leases = leases;
             if was_withdrawn && hosted.desired_state() == ServiceState::Serving {
                 hosted.expect_new_process();
                 self.check_anew(hosted);
@@ -226,7 +226,7 @@ impl Hosting {
         let id = hosted.upstream.id.clone();
         let mut services = self.services();
         let mut before = services.remove(&id);
-        hosted.deploy_lease = lock(&self.leases).covering(&id.to_string(), &hosted.address());
+        hosted.deploy_leases = lock(&self.leases).covering(&id.to_string(), &hosted.address());
         if let Some(first) = first {
             adopt_first_check(&mut hosted, first, before.as_ref());
         }
@@ -323,7 +323,7 @@ impl Hosting {
             port_closed,
             not_serving: hosted.not_serving.clone(),
             healthy_beside: hosted.healthy_beside(),
-            lease: hosted.deploy_lease,
+            leases: hosted.deploy_leases.clone(),
             ejection: endpoint.ejection(),
             coverage,
             endpoint,

@@ -1,21 +1,16 @@
 //! The leases of deploys. A lease drains processes only while its deploy renews it, so no deploy can leave a process drained.
 //!
-//! Deploys of one service take *turns*, so that they do not drain all its instances at once. Each new claim takes a *ticket*, a
-//! number above those of the competing leases, and so queues behind them. The phases of a lease are `Claimed` (waits for its
-//! turn), `Draining`, `Watched` (restarted, while other deploys still wait) and `Failed`. Its *subject* is what it covers: the
-//! upstreams that the deploy names, and every registration at their addresses.
+//! [`p2p_lease`] has the rules. A lease's *subject* is what it covers: the upstreams that the deploy names, and every
+//! registration at their addresses.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `mod` | what a deploy's requests do to the upstreams, and the timer that ends a lease |
-//! | `table` | the rules: what a lease covers, and whose turn it is |
 //! | `stored` | leases across a restart |
 
 mod stored;
-mod table;
 
 pub(super) use stored::StoredLease;
-pub(super) use table::LeaseTable;
 
 use super::{
     Selector, UpstreamId,
@@ -23,15 +18,15 @@ use super::{
     change::commands::AdminCommands,
     hosting::{HostedById, Hosting, hosted::Hosted},
 };
+use p2p_lease::{Competitors, Effect, Lease, LeaseTable, Request, Subject};
 use p2p_proto::v1::{DeployLease, LeaseAction, LeasePhase, ServiceState};
 use p2p_transport::error::Fault;
 use p2p_types::{ServiceName, lock};
 use std::{
     collections::BTreeSet,
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
-use table::{LEASE_TTL, Lease, Subject, goes_before, next_ticket};
 use tokio::task::AbortHandle;
 
 /// How often the leases are checked for their end.
@@ -44,6 +39,8 @@ pub struct Deploy {
     pub id: u64,
     /// The upstreams that it deploys.
     pub selectors: Vec<Selector>,
+    /// The phase in which a renewal takes the lease again.
+    pub reached: LeasePhase,
     /// The caller, for the log.
     pub actor: String,
 }
@@ -69,15 +66,6 @@ pub struct LeaseCoverage {
     pub competing_leases: Vec<DeployLease>,
 }
 
-/// The other deploys of the same services, on all hosts.
-#[derive(Debug)]
-pub struct Competitors {
-    /// Their leases.
-    pub leases: Vec<DeployLease>,
-    /// Whether no other host provides those services.
-    pub is_sole_host: bool,
-}
-
 /// The state of a deploy's lease after a request.
 #[derive(Debug, Default)]
 pub struct LeaseState {
@@ -89,16 +77,6 @@ pub struct LeaseState {
     pub has_turn: bool,
     /// The number of streams that the request has ended.
     pub ended: usize,
-}
-
-impl LeaseState {
-    /// Whether the deploy has to wait for the competing lease `other`.
-    pub fn waits_for(&self, other: &DeployLease) -> bool {
-        match &self.lease {
-            Some(own) => goes_before(other, own),
-            None => other.phase() != LeasePhase::Failed,
-        }
-    }
 }
 
 /// The leases of a node.
@@ -114,7 +92,9 @@ impl Leases {
     pub(super) fn start(hosting: Arc<Hosting>, commands: AdminCommands) -> Self {
         let saved = hosting.store.stored().leases;
         let was_saved = !saved.is_empty();
-        lock(&hosting.leases).leases = saved.into_iter().map(|lease| lease.resume(Instant::now())).collect();
+        let now = Instant::now();
+        let resumed = saved.into_iter().map(|lease| lease.resume(now)).collect();
+        *lock(&hosting.leases) = LeaseTable::resume(resumed, now);
         let expiry = tokio::spawn(expire(hosting.clone(), was_saved)).abort_handle();
         Self { hosting, commands, expiry }
     }
@@ -122,7 +102,7 @@ impl Leases {
     /// Saves the leases for the next start, if the disk allows it.
     pub async fn save(&self) {
         self.expiry.abort();
-        let leases: Vec<_> = lock(&self.hosting.leases).leases.iter().map(StoredLease::of).collect();
+        let leases: Vec<_> = lock(&self.hosting.leases).leases().iter().map(StoredLease::of).collect();
         let _change = self.hosting.store.lock().await;
         if leases.is_empty() && self.hosting.store.stored().leases.is_empty() {
             return;
@@ -147,12 +127,10 @@ impl Leases {
         }
         // The leases of other deploys on any of these services.
         for (id, hosted) in services.iter() {
-            if let Some(lease) = hosted.deploy_lease
-                && lease.id != deploy.id
-                && covered.services.contains(&id.name)
-                && !covered.competing_leases.contains(&lease)
-            {
-                covered.competing_leases.push(lease);
+            if covered.services.contains(&id.name) {
+                covered
+                    .competing_leases
+                    .extend(hosted.deploy_leases.iter().filter(|lease| lease.id != deploy.id));
             }
         }
         covered
@@ -184,121 +162,82 @@ impl Leases {
         action: LeaseAction,
         competitors: &Competitors,
     ) -> Result<LeaseState, Fault> {
-        // First the actions that renew the lease, or create it.
-        let is_new = match action {
-            LeaseAction::Claim | LeaseAction::Drain => {
-                self.renew(deploy, next_ticket(&competitors.leases))?
+        let request = self.request_of(deploy, action);
+        if request.renews() && self.find(deploy).is_none() {
+            for selector in &deploy.selectors {
+                self.commands.select(selector)?;
             }
-            // A deploy that takes its lease again has had its turn, so it does not queue.
-            LeaseAction::Renew | LeaseAction::Watch => self.renew(deploy, 0)?,
-            LeaseAction::Unspecified
-            | LeaseAction::EndStreams
-            | LeaseAction::EndOnlyStreams
-            | LeaseAction::Check
-            | LeaseAction::Release
-            | LeaseAction::Fail
-            | LeaseAction::FailAndDrain => false,
-        };
-        let Some(lease) = self.find(deploy) else { return Ok(LeaseState::default()) };
-        let has_turn = lease.has_turn(&competitors.leases, competitors.is_sole_host, Instant::now());
-        // Then the effect on the lease and its upstreams.
-        let mut ended = 0;
-        match action {
-            LeaseAction::Unspecified | LeaseAction::Claim | LeaseAction::Renew => {}
-            LeaseAction::Drain if has_turn => self.advance(deploy, LeasePhase::Draining),
-            LeaseAction::Drain => {}
-            LeaseAction::EndStreams if lease.phase() == LeasePhase::Draining => {
-                ended = self.end_calls(&lease, Traffic::end_streams)
-            }
-            LeaseAction::EndOnlyStreams if lease.phase() == LeasePhase::Draining => {
-                ended = self.end_calls(&lease, Traffic::end_only_streams)
-            }
-            LeaseAction::EndStreams | LeaseAction::EndOnlyStreams => {}
-            LeaseAction::Watch => self.start_watch_phase(deploy, &lease).await?,
-            LeaseAction::Check => self.for_each_covered(&lease, |hosted| self.hosting.check_anew(hosted)),
-            LeaseAction::Release => self.release(deploy),
-            LeaseAction::Fail => self.advance(deploy, LeasePhase::Failed),
-            LeaseAction::FailAndDrain => self.fail_and_drain(deploy, &lease).await?,
         }
-        Ok(LeaseState { lease: self.find(deploy).map(|lease| lease.published), is_new, has_turn, ended })
+        let is_new = self.change_table(deploy, |table| table.renew(&request, competitors, Instant::now()));
+        let outcome = self.change_table(deploy, |table| table.act(&request, competitors, Instant::now()));
+        let mut ended = 0;
+        match outcome.effect {
+            None => {}
+            Some(Effect::EndStreams) => ended = self.end_calls(&request.subject, Traffic::end_streams),
+            Some(Effect::EndOnlyStreams) => {
+                ended = self.end_calls(&request.subject, Traffic::end_only_streams);
+            }
+            Some(Effect::Check) => {
+                self.for_each_covered(&request.subject, |hosted| self.hosting.check_anew(hosted));
+            }
+            Some(Effect::Enable(upstreams)) => self.end_stored_drains(deploy, upstreams).await?,
+            Some(Effect::StoreDrain) => self.fail_and_drain(deploy).await?,
+        }
+        Ok(LeaseState { lease: outcome.lease, is_new, has_turn: outcome.has_turn, ended })
+    }
+
+    /// Whether a host that does not answer would hold up the claim of `deploy`.
+    pub fn waits_for_silent_hosts(&self, deploy: &Deploy) -> bool {
+        self.find(deploy).is_some_and(|lease| lease.waits_for_silent_hosts(Instant::now()))
     }
 
     fn find(&self, deploy: &Deploy) -> Option<Lease> {
         lock(&self.hosting.leases).find(deploy.id, &deploy.names()).cloned()
     }
 
-    /// Renews the lease of `deploy`, or else claims one with `ticket`. Returns whether it has made a claim.
-    fn renew(&self, deploy: &Deploy, ticket: u64) -> Result<bool, Fault> {
-        let now = Instant::now();
-        if let Some(lease) = lock(&self.hosting.leases).find(deploy.id, &deploy.names()) {
-            lease.expires = now + LEASE_TTL;
-            return Ok(false);
+    fn request_of(&self, deploy: &Deploy, action: LeaseAction) -> Request {
+        let services = self.hosting.services();
+        let mut drained = BTreeSet::new();
+        for (id, hosted) in services.iter() {
+            if deploy.selects(id) && hosted.requested_state == ServiceState::Draining {
+                drained.insert(id.to_string());
+            }
         }
-        for selector in &deploy.selectors {
-            self.commands.select(selector)?;
-        }
-        let mut services = self.hosting.services();
-        let lease = Lease {
-            subject: self.subject_of(deploy, &services),
-            published: DeployLease { id: deploy.id, ticket, phase: LeasePhase::Claimed.into() },
-            claimed: now,
-            claimed_at: SystemTime::now(),
-            expires: now + LEASE_TTL,
-        };
-        let is_claimed = lock(&self.hosting.leases).claim(lease);
-        self.hosting.apply_leases(&mut services);
-        Ok(is_claimed)
+        let subject = self.subject_of(deploy, &services);
+        Request { id: deploy.id, action, reached: deploy.reached, subject, drained }
     }
 
-    /// Moves the lease of `deploy` on to `phase`, and applies that to the upstreams.
-    fn advance(&self, deploy: &Deploy, phase: LeasePhase) {
+    /// Makes a `change` to the table for `deploy`, and applies it to the upstreams.
+    fn change_table<T>(&self, deploy: &Deploy, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
         let mut services = self.hosting.services();
-        if let Some(lease) = lock(&self.hosting.leases).find(deploy.id, &deploy.names())
-            && lease.phase() < phase
+        let before = self.find(deploy).map_or(LeasePhase::Claimed, |lease| lease.phase());
+        let result = change(&mut lock(&self.hosting.leases));
+        if let Some(lease) = self.find(deploy)
+            && lease.phase() > before
         {
-            lease.advance(phase);
             let services = deploy.names().join(", ");
             p2p_types::info!(
                 services,
-                phase = phase_name(phase),
+                phase = phase_name(lease.phase()),
                 by = deploy.actor,
                 "a deploy's lease has changed"
             );
         }
         self.hosting.apply_leases(&mut services);
+        result
     }
 
-    fn release(&self, deploy: &Deploy) {
-        let mut services = self.hosting.services();
-        lock(&self.hosting.leases).release(deploy.id, &deploy.names());
-        self.hosting.apply_leases(&mut services);
-    }
-
-    /// Ends the drain of `lease`. Also enables the deploy's own upstreams whose stored drain began before the lease was claimed.
-    async fn start_watch_phase(&self, deploy: &Deploy, lease: &Lease) -> Result<(), Fault> {
-        if lease.phase() >= LeasePhase::Watched {
-            return Ok(());
-        }
-        let claimed_at = lease.claimed_at;
-        let was_drained_before = move |hosted: &Hosted| {
+    /// Enables those of the deploy's own upstreams that are among `upstreams`, and are still drained.
+    async fn end_stored_drains(&self, deploy: &Deploy, upstreams: BTreeSet<String>) -> Result<(), Fault> {
+        self.change_state(deploy, ServiceState::Serving, move |hosted| {
             hosted.requested_state == ServiceState::Draining
-                && hosted.withdrawn_at.is_some_and(|at| at < claimed_at)
-        };
-        self.change_state(deploy, ServiceState::Serving, was_drained_before).await?;
-        // A lease that was taken again after a lapse has not drained, but its processes are new all the same.
-        if lease.phase() == LeasePhase::Claimed {
-            self.advance(deploy, LeasePhase::Draining);
-        }
-        self.advance(deploy, LeasePhase::Watched);
-        Ok(())
+                && upstreams.contains(&hosted.upstream.id.to_string())
+        })
+        .await
     }
 
     /// Stores a drain of the deploy's own upstreams, unless an admin has drained or disabled them.
-    async fn fail_and_drain(&self, deploy: &Deploy, lease: &Lease) -> Result<(), Fault> {
-        if lease.phase() == LeasePhase::Failed {
-            return Ok(());
-        }
-        self.advance(deploy, LeasePhase::Failed);
+    async fn fail_and_drain(&self, deploy: &Deploy) -> Result<(), Fault> {
         self.change_state(deploy, ServiceState::Draining, |hosted| {
             hosted.requested_state == ServiceState::Serving
         })
@@ -309,23 +248,25 @@ impl Leases {
         &self,
         deploy: &Deploy,
         state: ServiceState,
-        applies: impl Fn(&Hosted) -> bool + Copy + Send + 'static,
+        applies: impl Fn(&Hosted) -> bool + Clone + Send + 'static,
     ) -> Result<(), Fault> {
         for selector in &deploy.selectors {
-            self.commands.change_state_if(selector.clone(), state, deploy.actor.clone(), applies).await?;
+            self.commands
+                .change_state_if(selector.clone(), state, deploy.actor.clone(), applies.clone())
+                .await?;
         }
         Ok(())
     }
 
-    fn end_calls(&self, lease: &Lease, end: fn(&Traffic) -> usize) -> usize {
+    fn end_calls(&self, subject: &Subject, end: fn(&Traffic) -> usize) -> usize {
         let mut ended = 0;
-        self.for_each_covered(lease, |hosted| ended += end(&hosted.upstream.traffic));
+        self.for_each_covered(subject, |hosted| ended += end(&hosted.upstream.traffic));
         ended
     }
 
-    fn for_each_covered(&self, lease: &Lease, mut action: impl FnMut(&mut Hosted)) {
+    fn for_each_covered(&self, subject: &Subject, mut action: impl FnMut(&mut Hosted)) {
         for hosted in self.hosting.services().values_mut() {
-            if is_covered(&lease.subject, hosted) {
+            if is_covered(subject, hosted) {
                 action(hosted);
             }
         }

@@ -1,9 +1,12 @@
 //! Leases across a graceful restart of the node, as in a reboot that a deploy's command has started.
 
-use super::table::{LEASE_TTL, Lease, Subject};
+use p2p_lease::{Lease, Subject};
 use p2p_proto::v1::DeployLease;
 use serde::{Deserialize, Serialize};
-use std::time::{Instant, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Instant, SystemTime},
+};
 
 /// A lease in the file of registered services.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -13,19 +16,28 @@ pub(crate) struct StoredLease {
     /// The number of a `LeasePhase`.
     phase: i32,
     subject: Subject,
+    #[serde(default)]
+    older_drains: BTreeSet<String>,
+    /// Decides nothing, but 0.11.0 cannot open the file without it.
     claimed_at: SystemTime,
 }
 
 impl StoredLease {
     pub(super) fn of(lease: &Lease) -> Self {
         let DeployLease { id, ticket, phase } = lease.published;
-        Self { id, ticket, phase, subject: lease.subject.clone(), claimed_at: lease.claimed_at }
+        Self {
+            id,
+            ticket,
+            phase,
+            subject: lease.subject.clone(),
+            older_drains: lease.older_drains.clone(),
+            claimed_at: SystemTime::now() - lease.claimed.elapsed(),
+        }
     }
 
     /// The lease, as if it had been renewed `now`.
     pub(super) fn resume(self, now: Instant) -> Lease {
-        let Self { id, ticket, phase, subject, claimed_at } = self;
-        let published = DeployLease { id, ticket, phase };
-        Lease { subject, published, claimed: now, claimed_at, expires: now + LEASE_TTL }
+        let Self { id, ticket, phase, subject, older_drains, .. } = self;
+        Lease::new(subject, DeployLease { id, ticket, phase }, older_drains, now)
     }
 }

@@ -11,8 +11,9 @@ use crate::{
     output::printable,
     session::Session,
 };
-use p2p_proto::v1::{LeaseAction, LeasePhase};
-use std::{collections::BTreeSet, time::Duration};
+use p2p_lease::Turn;
+use p2p_proto::v1::LeaseAction;
+use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The delay between renewals.
@@ -22,42 +23,34 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the node has to confirm the end of a lease, which also ends by itself.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Claims the lease, and waits until no other deploy of the same services comes first. Fails if a deploy that was waited for
-/// fails. The node may still list the `previous` lease of this deploy, which is waited for, but not reported as a competitor.
+/// Claims the lease, and waits until no other deploy of the same services comes first. Fails if another deploy fails meanwhile.
 pub(super) async fn await_turn(
     lease_client: &LeaseClient,
-    previous: Option<u64>,
     progress: &StepProgress<'_>,
     session: &Session<'_>,
 ) -> Result<(), Failure> {
-    // The ids of the leases that were seen in progress. A lease that had failed before this wait does not stop this deploy.
-    let mut awaited = BTreeSet::new();
+    let mut has_reported = false;
     loop {
         // A repeated claim also renews the lease while it waits.
         let response =
             lease_client.send(LeaseAction::Claim).await.map_err(|error| session.call_failure(&error))?;
-        for competitor in &response.rivals {
-            let lease = competitor.lease.unwrap_or_default();
-            if previous == Some(lease.id) {
-                continue;
+        let turn = lease_client.step().judge_turn(&response);
+        match turn {
+            Turn::Go => return Ok(()),
+            Turn::Stop(node) => return Err(failure_of_other(&node)),
+            Turn::Wait(Some(node)) if !has_reported => {
+                progress.start_phase(Phase::Turn, &format!("waiting for the deploy at {}", printable(&node)));
+                has_reported = true;
             }
-            let node = printable(&competitor.node_id);
-            if lease.phase() != LeasePhase::Failed {
-                if awaited.is_empty() {
-                    progress.start_phase(Phase::Turn, &format!("waiting for the deploy at {node}"));
-                }
-                awaited.insert(lease.id);
-            } else if awaited.contains(&lease.id) {
-                return Err(Failure::other(format!(
-                    "the deploy at {node}, for which this one has waited, has failed"
-                )));
-            }
-        }
-        if response.has_turn {
-            return Ok(());
+            Turn::Wait(_) => {}
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Why a deploy stops when the deploy at `node` has failed.
+pub(super) fn failure_of_other(node: &str) -> Failure {
+    Failure::other(format!("the deploy at {}, for which this one has waited, has failed", printable(node)))
 }
 
 /// Renews the lease while the step runs. A failed renewal is ignored, since the next phase finds out whether the lease still
@@ -79,7 +72,8 @@ pub(super) fn warn_of_lapse(progress: &StepProgress<'_>) {
     );
 }
 
-/// Ends the lease with `action`. Returns whether the node has confirmed that.
-pub(super) async fn end(lease_client: &LeaseClient, action: LeaseAction) -> bool {
+/// Ends the lease, as the stage of its step demands. Returns whether the node has confirmed that.
+pub(super) async fn end(lease_client: &LeaseClient) -> bool {
+    let action = lease_client.step().end_action();
     matches!(timeout(END_TIMEOUT, lease_client.send(action)).await, Ok(Ok(_)))
 }

@@ -21,12 +21,13 @@ use crate::{
         with_instance,
     },
     error::Failure,
-    output::Output,
+    output::{Output, printable},
     session::{Session, is_transient},
     signals::StopSignals,
 };
 use p2p_client::ErrorKind;
 use p2p_config::format_duration;
+use p2p_lease::{Stage, Start};
 use p2p_proto::v1::{LeaseAction, LeasePhase, LeaseResponse, ServiceState, WatchResult};
 use std::time::{Duration, Instant};
 
@@ -123,11 +124,22 @@ impl Restart<'_> {
         Ok(())
     }
 
-    /// Renews the lease, and returns whether it has lasted since the drain.
-    pub(super) async fn is_still_drained(&self) -> Result<bool, Failure> {
+    /// Renews the lease, and returns whether the command may start. If not, the step must wait for its turn again.
+    pub(super) async fn may_start_command(&self) -> Result<bool, Failure> {
         let response = self.session.response(self.lease_client.send(LeaseAction::Renew)).await?;
         self.require_lease(&response)?;
-        Ok(response.phase() == LeasePhase::Draining)
+        let start = self.lease_client.step().judge_start(&response);
+        match start {
+            Start::Go => Ok(true),
+            Start::Lapsed => Ok(false),
+            Start::Yield(node) => {
+                let node = printable(&node);
+                self.progress.print(&format!("the deploy at {node} has begun, too, so this one steps back"));
+                self.session.response(self.lease_client.send(LeaseAction::Release)).await?;
+                Ok(false)
+            }
+            Start::Stop(node) => Err(lease::failure_of_other(&node)),
+        }
     }
 
     /// Warns if the lease has lapsed, and fails if another deploy has taken it meanwhile.
@@ -152,6 +164,7 @@ impl Restart<'_> {
         self.progress.start_phase(Phase::Start, "waiting until it is healthy");
         let started_at = Instant::now();
         let response = self.end_drain(started_at).await?;
+        self.lease_client.step().stage = Stage::Watching;
         let targets = self.enabled_targets(&response);
         if targets.is_empty() {
             return Ok(Vec::new());

@@ -4,15 +4,8 @@
 //! their node: their drain lasts only as long as the lease, which lapses unless it is renewed. Leases also order concurrent
 //! deploys: a step has its *turn* once no other lease is ahead of its own.
 //!
-//! Each step runs under a lease, and `lease_end_action` says at any moment how that lease ends if the step stops now:
-//!
-//! | the step | action | effect |
-//! |---|---|---|
-//! | has not started the command, or has passed its checks | `Release` | the next deploy may go on |
-//! | has started the command, and has not passed its checks | `Fail` | the deploys that wait for the lease stop |
-//! | has a bad release that must get no calls | `FailAndDrain` | as `Fail`, and the instances stay drained |
-//!
-//! If the lease lapses before the command starts, the step waits for its turn again and starts over.
+//! The step's [`Stage`] says at any moment how its lease is taken again, and how it ends. If the step loses its turn before the
+//! command starts, it waits for another and starts over.
 
 use super::{
     DeployArgs,
@@ -26,12 +19,12 @@ use super::{
     routing::{NewCalls, Relapse, Routing},
 };
 use crate::{
-    commands::services::state::{LEASE_TTL, LeaseClient},
+    commands::services::state::LeaseClient,
     error::{Exit, Failure},
     session::Session,
     signals::StopSignals,
 };
-use p2p_proto::v1::LeaseAction;
+use p2p_lease::{LEASE_TTL, Stage};
 use p2p_types::unix::{short, unix_now};
 use std::time::{Duration, Instant};
 
@@ -39,8 +32,8 @@ use std::time::{Duration, Instant};
 enum PhasesOutcome {
     /// `enabled` has the names of the instances that serve the new release.
     Deployed { enabled: Vec<String> },
-    /// The lease has lapsed before the command, so the step must start again.
-    LeaseLapsed,
+    /// The step has lost its turn before the command, and must start again.
+    TurnLost,
 }
 
 /// A deploy in progress.
@@ -54,8 +47,6 @@ pub(super) struct Rollout<'a> {
     /// The instances that a step has dealt with.
     known: KnownInstances,
     slowest_step: Duration,
-    /// How the lease of the current step must end.
-    lease_end_action: LeaseAction,
     /// The id of the latest step's lease, which the next step must not mistake for the lease of another deploy.
     latest_lease: Option<u64>,
 }
@@ -77,7 +68,6 @@ impl<'a> Rollout<'a> {
             deployed: Vec::new(),
             known: KnownInstances::default(),
             slowest_step: Duration::ZERO,
-            lease_end_action: LeaseAction::Release,
             latest_lease: None,
         };
         for planned in steps {
@@ -138,10 +128,9 @@ impl<'a> Rollout<'a> {
         self.known.add(planned);
         let lease_client = fleet.lease_for(planned);
         let progress = StepProgress::new(&planned.id, output);
-        self.lease_end_action = LeaseAction::Release;
 
-        let previous = self.latest_lease.replace(lease_client.id());
-        let turn = lease::await_turn(&lease_client, previous, &progress, session);
+        lease_client.step().previous_lease = self.latest_lease.replace(lease_client.id());
+        let turn = lease::await_turn(&lease_client, &progress, session);
         let mut result = unless_stopped(&mut self.stop, turn).await;
         let is_unreachable =
             result.as_ref().is_err_and(|failure| matches!(failure.exit, Exit::Unreachable | Exit::TimedOut));
@@ -157,22 +146,25 @@ impl<'a> Rollout<'a> {
                 never = lease::renew(&lease_client, &progress) => match never {},
             };
         }
-        let has_lease_ended = lease::end(&lease_client, self.lease_end_action).await;
+        let has_lease_ended = lease::end(&lease_client).await;
+        let stage = lease_client.step().stage;
         progress.end(if result.is_ok() { "ready" } else { "stopped" });
-        result
-            .map_err(|failure| self.explain_state(planned, progress.has_drained(), has_lease_ended, failure))
+        result.map_err(|failure| {
+            self.explain_state(planned, stage, progress.has_drained(), has_lease_ended, failure)
+        })
     }
 
     /// `failure`, with what becomes of the instances of `step`.
     fn explain_state(
         &self,
         step: &DeployStep,
+        stage: Stage,
         has_drained: bool,
         has_lease_ended: bool,
         failure: Failure,
     ) -> Failure {
         let id = &step.id;
-        if self.lease_end_action == LeaseAction::FailAndDrain {
+        if stage == Stage::Rejected {
             let state = if has_lease_ended { "stays drained" } else { "could not be drained for good" };
             let mut failure =
                 failure.line(&format!("{id} {state}, while other instances serve. Your next deploy enables it. To keep this release instead:"));
@@ -232,7 +224,7 @@ impl<'a> Rollout<'a> {
                 self.deployed.push(step.with_only(&enabled));
                 return Ok(());
             }
-            unless_stopped(&mut self.stop, lease::await_turn(lease_client, None, progress, session)).await?;
+            unless_stopped(&mut self.stop, lease::await_turn(lease_client, progress, session)).await?;
         }
     }
 
@@ -244,31 +236,31 @@ impl<'a> Rollout<'a> {
     ) -> Result<PhasesOutcome, Failure> {
         let id = &restart.step.id;
         if !unless_stopped(&mut self.stop, restart.drain(new_calls)).await? {
-            return Ok(PhasesOutcome::LeaseLapsed);
+            return Ok(PhasesOutcome::TurnLost);
         }
         // Checked again, because a drain can take long: if an earlier step has failed meanwhile, the command might restart the
         // last server that works.
         self.check_deployed().await?;
-        if !unless_stopped(&mut self.stop, restart.is_still_drained()).await? {
-            return Ok(PhasesOutcome::LeaseLapsed);
+        if !unless_stopped(&mut self.stop, restart.may_start_command()).await? {
+            return Ok(PhasesOutcome::TurnLost);
         }
         let command = restart.start_command(&self.input)?;
         // The report counts the step as failed from here on, until `restart` marks it as deployed.
         self.report.mark_failed(id);
         // Whatever stops the step from here on leaves a release unchecked, which must stop the deploys that wait.
-        self.lease_end_action = LeaseAction::Fail;
+        restart.lease_client.step().stage = Stage::Restarting;
         command.finish(&mut self.input, self.args.command_timeout, &mut self.stop).await?;
         self.report.mark_restarted(id);
 
         // The outer result is for a stop signal, and the inner result for a bad release.
         match unless_stopped(&mut self.stop, async { Ok(restart.enable_and_watch().await) }).await? {
             Ok(enabled) => {
-                self.lease_end_action = LeaseAction::Release;
+                restart.lease_client.step().stage = Stage::Passed;
                 Ok(PhasesOutcome::Deployed { enabled })
             }
             Err(bad_release) => {
                 if bad_release.stays_drained {
-                    self.lease_end_action = LeaseAction::FailAndDrain;
+                    restart.lease_client.step().stage = Stage::Rejected;
                 }
                 Err(Failure {
                     message: format!("on {id}, {}", bad_release.failure.message),

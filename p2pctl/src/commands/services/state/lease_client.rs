@@ -7,19 +7,21 @@
 use super::POLL_INTERVAL;
 use crate::{commands::services::Target, session::is_transient};
 use p2p_client::{CallError, Connection};
+use p2p_lease::{LEASE_TTL, Step};
 use p2p_proto::v1::{LeaseAction, LeaseRequest, LeaseResponse, WatchResult};
-use p2p_types::NodeId;
-use std::time::{Duration, Instant};
+use p2p_types::{NodeId, lock};
+use std::{
+    sync::{Mutex, MutexGuard},
+    time::Instant,
+};
 use tonic::Status;
-
-/// How long a node keeps a lease that is not renewed.
-pub(in crate::commands::services) const LEASE_TTL: Duration = Duration::from_secs(15);
 
 /// Some upstreams of one node, and the lease that a deploy has or will take on them.
 pub(in crate::commands::services) struct LeaseClient {
     pub(in crate::commands::services) connection: Connection,
     pub(in crate::commands::services) node: NodeId,
     request: LeaseRequest,
+    step: Mutex<Step>,
 }
 
 impl LeaseClient {
@@ -36,11 +38,16 @@ impl LeaseClient {
             id: rand::random(),
             ..LeaseRequest::default()
         };
-        Self { connection, node, request }
+        Self { connection, node, request, step: Mutex::default() }
     }
 
     pub(in crate::commands::services) fn id(&self) -> u64 {
         self.request.id
+    }
+
+    /// The step that holds the lease.
+    pub(in crate::commands::services) fn step(&self) -> MutexGuard<'_, Step> {
+        lock(&self.step)
     }
 
     /// Sends one request.
@@ -48,7 +55,8 @@ impl LeaseClient {
         &self,
         action: LeaseAction,
     ) -> Result<LeaseResponse, CallError> {
-        let request = LeaseRequest { action: action.into(), ..self.request.clone() };
+        let reached = self.step().reached_phase().into();
+        let request = LeaseRequest { action: action.into(), reached, ..self.request.clone() };
         self.request(request).await
     }
 

@@ -6,7 +6,7 @@ pub(super) mod serving;
 mod watched;
 
 use controlled::ControlledService;
-pub(super) use lease_client::{LEASE_TTL, LeaseClient};
+pub(super) use lease_client::LeaseClient;
 pub(super) use watched::WatchedServices;
 
 use super::{Target, with_instance};
