@@ -12,7 +12,9 @@
 mod linux;
 mod split;
 
-pub use linux::{has_writer, kill_with_this_thread, network_namespace_of, set_save_syn, take_saved_syn, tcp_info};
+pub use linux::{
+    has_writer, kill_with_this_thread, network_namespace_of, set_save_syn, take_saved_syn, tcp_info,
+};
 pub use split::SplitAllocator;
 
 use std::sync::OnceLock;

@@ -29,7 +29,7 @@ use p2p_client::ErrorKind;
 use p2p_config::format_duration;
 use p2p_lease::{Stage, Start};
 use p2p_proto::v1::{LeaseAction, LeasePhase, LeaseResponse, ServiceState, WatchResult};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub(super) struct Restart<'a> {
     pub(super) args: &'a DeployArgs,
