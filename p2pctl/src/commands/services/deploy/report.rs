@@ -123,6 +123,7 @@ impl DeployReport {
         }
         failure
             .line("To roll back, run the deploy again with the command that installs the previous release.")
+            .line("If the watch has failed and no client is calling now, add --min-healthy 0.")
     }
 }
 

@@ -167,7 +167,7 @@ impl<'a> Rollout<'a> {
         if stage == Stage::Rejected {
             let state = if has_lease_ended { "stays drained" } else { "could not be drained for good" };
             let mut failure =
-                failure.line(&format!("{id} {state}, while other instances serve. Your next deploy enables it. To keep this release instead:"));
+                failure.line(&format!("{id} {state}, while other instances serve. Your next deploy enables it once it answers a call. To keep this release instead:"));
             for instance in &step.instances {
                 failure =
                     failure.line(&format!("  {}", self.routing.fleet.enable_command(step.node(), instance)));

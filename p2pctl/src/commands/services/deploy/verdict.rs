@@ -13,8 +13,8 @@ pub(super) const FAILED_CALLS_MIN: u64 = 3;
 const CLIENT_ERRORS_MIN: u64 = 5;
 /// The number of calls that distinguishes errors during a warm-up from a bad release, and that shows an API's usual responses.
 const CONCLUSIVE_CALLS: u64 = 10;
-/// The overtime while most of an instance's few calls have failed. From its first error, the balancer gives it only one in twelve
-/// of its calls.
+/// The overtime while most of an instance's few calls have failed, or all have got an unusual 4xx. From its first error, the
+/// balancer gives it only one in twelve of its calls.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The overtime for an instance that has failed its last watch, and awaits a response that clears it.
 const CLEARING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,6 +114,9 @@ impl Evidence {
             return fails_after(wait, Symptom::NoResponse);
         }
         // 3. Almost nothing but 4xx.
+        if self.are_few_client_errors_in_doubt() && overtime < DOUBT_TIMEOUT {
+            return Verdict::Undecided;
+        }
         let is_suspect = self.has_almost_only_client_errors();
         if is_suspect && self.are_client_errors_unusual() {
             return Verdict::Fails(Symptom::ClientErrors);
@@ -149,6 +152,14 @@ impl Evidence {
 
     fn awaits_first_response(&self) -> bool {
         self.responses.awaited > 0 && self.responses.begun == 0 && self.calls.ended == self.calls.failed
+    }
+
+    /// Whether every response is a 4xx, unlike those before the drain, but they are too few to reject the release.
+    fn are_few_client_errors_in_doubt(&self) -> bool {
+        let client_errors = self.responses.client_errors;
+        let were_unusual =
+            self.before.responses >= CONCLUSIVE_CALLS && !self.before.has_mostly_client_errors();
+        were_unusual && (1..CLIENT_ERRORS_MIN).contains(&client_errors) && client_errors == self.calls.ended
     }
 
     /// Whether 4xx is known to be unusual for the service. Too few responses show nothing.
@@ -261,6 +272,15 @@ mod tests {
             let verdict = Evidence::new(&quiet(), &instance(ended - failed, 0, failed)).judge(ZERO, WAIT);
             assert_eq!(verdict == Verdict::Undecided, goes_on, "{failed} of {ended}");
         }
+    }
+
+    #[test]
+    fn the_watch_goes_on_while_a_few_responses_are_all_unusual_client_errors() {
+        let verdict = |before, watched| Evidence::new(&before, &watched).judge(ZERO, WAIT);
+        assert_eq!(verdict(instance(20, 0, 0), instance(0, 3, 0)), Verdict::Undecided);
+        assert_eq!(verdict(instance(20, 0, 0), instance(1, 3, 0)), Verdict::Passes);
+        assert_eq!(verdict(instance(5, 15, 0), instance(0, 3, 0)), Verdict::Passes);
+        assert_eq!(verdict(quiet(), instance(0, 3, 0)), Verdict::Passes);
     }
 
     #[test]

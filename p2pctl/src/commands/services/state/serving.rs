@@ -40,8 +40,10 @@ pub(in crate::commands::services) async fn until_serving(
                 readiness.until_known(output).await
             };
             match attempt.await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
                 Err(error) if is_transient(&error) => readiness.unready_reason = error.to_string(),
-                result => return result.map_err(|error| session.call_failure(&error)),
+                Err(error) => return Err(session.call_failure(&error)),
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -138,8 +140,8 @@ impl ReadinessWait<'_, '_> {
     }
 
     /// Polls up to [`NODES_MAX`] other nodes until each knows that the instances serve. The requests go through the connected
-    /// node, and so reach nodes behind NAT.
-    async fn until_known(&mut self, output: &Output) -> Result<(), CallError> {
+    /// node, and so reach nodes behind NAT. Returns false if an instance is no longer ready.
+    async fn until_known(&mut self, output: &Output) -> Result<bool, CallError> {
         "other nodes have not been asked yet".clone_into(&mut self.unready_reason);
         let connection = self.enabled.connection();
         let provider = match self.enabled.node() {
@@ -166,8 +168,15 @@ impl ReadinessWait<'_, '_> {
                     Err(error) => output.note(&printable(&format!("{node} could not be asked: {error}"))),
                 }
             }
+            // No node will list an instance that has crashed meanwhile.
+            if !nodes.is_empty() {
+                self.enabled.refresh().await?;
+                if self.first_unready().is_some() {
+                    return Ok(false);
+                }
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Whether `node` knows that each healthy instance serves at `provider`.
