@@ -101,7 +101,8 @@ def test_the_last_host_whose_calls_succeed_is_not_drained(fleet: Fleet, flags: l
     statuses: list[int] = []
 
     def have_three_failed() -> bool:
-        statuses.append(call(fleet))
+        # After its first error, `a` gets only one call in about 25.
+        statuses.extend(call(fleet) for _ in range(25))
         return statuses.count(500) >= 3 and 200 in statuses
 
     wait_for(have_three_failed, "a fails three calls")

@@ -38,7 +38,7 @@ impl Database {
             health: reserve_address(),
             is_primary: Arc::default(),
         };
-        let server = TcpListener::bind(database.address).await.unwrap();
+        let server = TcpListener::bind(database.address).await.expect("a port");
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = server.accept().await {
                 tokio::spawn(async move {
@@ -47,7 +47,7 @@ impl Database {
                 });
             }
         });
-        let agent = TcpListener::bind(database.health).await.unwrap();
+        let agent = TcpListener::bind(database.health).await.expect("a port");
         let is_primary = database.is_primary.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = agent.accept().await {
@@ -82,12 +82,12 @@ impl Database {
             if greeting == self.greeting { Ok(()) } else { Err(format!("reached {}", char::from(greeting))) }
         })
         .await;
-        connection.unwrap()
+        connection.expect("a connection")
     }
 
     async fn assert_gets_all(&self, listener: SocketAddr) {
         for _ in 0..20 {
-            assert_eq!(connect(listener).await.unwrap().0, self.greeting);
+            assert_eq!(connect(listener).await.expect("a greeting").0, self.greeting);
         }
     }
 }
@@ -99,7 +99,7 @@ async fn connect(listener: SocketAddr) -> std::io::Result<(u8, TcpStream)> {
 }
 
 async fn assert_is_reset(mut stream: TcpStream, within: Duration) {
-    let error = timeout(within, stream.read_u8()).await.expect("an end").unwrap_err();
+    let error = timeout(within, stream.read_u8()).await.expect("an end").expect_err("a reset");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
@@ -121,7 +121,10 @@ async fn awaits_refusal(admin: &Client, text: &str) {
 
 async fn drain(admin: &Client, name: &str) {
     let request = SetServiceStateRequest { name: name.to_owned(), state: ServiceState::Draining.into() };
-    RegistryServiceClient::new(admin.channel.clone()).set_service_state(request).await.unwrap();
+    RegistryServiceClient::new(admin.channel.clone())
+        .set_service_state(request)
+        .await
+        .expect("the state is set");
 }
 
 fn with_listener(config: NodeConfig, listener: SocketAddr) -> NodeConfig {
