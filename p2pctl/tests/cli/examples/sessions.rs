@@ -121,13 +121,13 @@ pub(crate) const CLUSTER: &[Step] = &[
         "p2pctl cluster join-token create --node worker-4 -o json | sed -n 's/.*\"id\": \"\\(.*\\)\".*/\\1/p' >token-id",
     ),
     Example("p2pctl cluster join-token revoke 0f6c1d3a9b2e4c5d8e7f00112233445a", &[]),
+    Example("p2pctl cluster evict worker-3", YES),
     Example("p2pctl ca rotate", YES),
     // As the rotation advises.
     Before("p2pctl certs issue --admin admin --out .p2p-dev/certs --force"),
     Example("p2pctl ca rotate --no-wait --yes", &[]),
+    // This comes last, since it may leave those workers outside the cluster.
     Example("p2pctl ca rotate --force worker-1 --force worker-2", YES),
-    Before("p2pctl certs issue --admin admin --out .p2p-dev/certs --force"),
-    Example("p2pctl cluster evict worker-3", YES),
 ];
 
 /// Two hosts become a cluster, of which the second leaves and joins in every way. Then the first one begins another.
