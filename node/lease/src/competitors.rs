@@ -11,9 +11,9 @@ const RIVALS_MAX: usize = 16;
 /// Whether the node of another host runs, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It runs, though it may be starting or stopping.
+    /// The node runs, though it may be starting or stopping.
     Present,
-    /// It has left or been down for this long.
+    /// The node has left or been down for this long.
     Absent(Duration),
 }
 

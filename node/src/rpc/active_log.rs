@@ -1,4 +1,4 @@
-//! The changes of active instances at this node, which are kept for `cluster events`.
+//! The changes of active instances at this node, which are retained for `cluster events`.
 //!
 //! The registry chooses the active instance of a service with `one_active`, and announces each change. It keeps no history.
 
@@ -14,7 +14,7 @@ use std::{
 };
 use tokio::sync::broadcast::{self, Receiver, error::RecvError};
 
-/// The number of changes that are kept, and that may wait for a slow reader.
+/// The number of changes that are retained, and that may wait for a slow reader.
 const CHANGES_MAX: usize = 256;
 
 /// The latest changes of active instances.
@@ -22,7 +22,7 @@ const CHANGES_MAX: usize = 256;
 pub(crate) struct ActiveLog {
     started: SystemTime,
     /// Oldest first.
-    kept: Mutex<VecDeque<ActiveInstanceChange>>,
+    retained: Mutex<VecDeque<ActiveInstanceChange>>,
     upcoming: broadcast::Sender<ActiveInstanceChange>,
 }
 
@@ -38,7 +38,7 @@ impl ActiveLog {
     fn new() -> Self {
         Self {
             started: SystemTime::now(),
-            kept: Mutex::default(),
+            retained: Mutex::default(),
             upcoming: broadcast::Sender::new(CHANGES_MAX),
         }
     }
@@ -56,26 +56,26 @@ impl ActiveLog {
     }
 
     fn add(&self, change: ActiveInstanceChange) {
-        // It is sent under the lock, so that a reader gets it either as a kept or as an upcoming change.
-        let mut kept = lock(&self.kept);
-        if kept.len() == CHANGES_MAX {
-            kept.pop_front();
+        // It is sent under the lock, so that a reader gets it either as a retained or as an upcoming change.
+        let mut retained = lock(&self.retained);
+        if retained.len() == CHANGES_MAX {
+            retained.pop_front();
         }
-        kept.push_back(change.clone());
+        retained.push_back(change.clone());
         // Sending fails while nobody follows.
         self.upcoming.send(change).ok();
     }
 
-    /// The kept changes, oldest first, and those to come. The choices that have outlived a restart of this node come first.
+    /// The retained changes, oldest first, and those to come. The choices that have outlived a restart of this node come first.
     pub(super) fn watch(
         &self,
         registry: &Registry,
         view: &View,
     ) -> (Vec<ActiveInstanceChange>, Receiver<ActiveInstanceChange>) {
         let mut past = self.choices_before_start(registry, view);
-        let kept = lock(&self.kept);
-        past.retain(|choice| kept.iter().all(|change| change.service != choice.service));
-        past.extend(kept.iter().cloned());
+        let retained = lock(&self.retained);
+        past.retain(|choice| retained.iter().all(|change| change.service != choice.service));
+        past.extend(retained.iter().cloned());
         (past, self.upcoming.subscribe())
     }
 
@@ -136,7 +136,7 @@ mod tests {
         for number in 0..=CHANGES_MAX {
             log.add(ActiveInstanceChange { service: number.to_string(), ..ActiveInstanceChange::default() });
         }
-        let kept = lock(&log.kept);
-        assert_eq!((kept.len(), kept[0].service.as_str()), (CHANGES_MAX, "1"));
+        let retained = lock(&log.retained);
+        assert_eq!((retained.len(), retained[0].service.as_str()), (CHANGES_MAX, "1"));
     }
 }

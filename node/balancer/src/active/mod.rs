@@ -44,9 +44,9 @@ impl fmt::Display for InstanceId {
 /// What an entry node knows of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It passes its check.
+    /// The instance passes its check.
     Healthy,
-    /// It fails its check.
+    /// The instance fails its check.
     Failing,
     /// A deploy has drained it.
     Deploying,

@@ -59,7 +59,7 @@ pub struct ActiveChange {
 /// What has become of a node that the view lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// It is down, and expected back.
+    /// The node is down, and expected back.
     Down,
     /// Nobody expects it back, as after `cluster forget`.
     Dismissed,
