@@ -119,6 +119,39 @@ def test_the_site_displays_linked_source_files(run_with, target):
     assert "sort &lt;in" in (target / "site/source/_ci/run_sh.html").read_text()
 
 
+def test_the_copy_button_leaves_out_prompts_and_output(run_with, target, stack):
+    session = (
+        "c-1$   p2pctl policy allow db \\\n"
+        "         --workload shop \\\n"
+        "         --by-name\n"
+        "Output that ends in \\\n"
+        "and costs 5$ more\n"
+        "\n"
+        "web-1$ echo 'a$ b' <in\n"
+        "$ true\n"
+    )
+    commands = "p2pctl policy allow db \\\n         --workload shop \\\n         --by-name\necho 'a$ b' <in\ntrue"
+    script = "cat <<'END'\nc-1$ is text here\nEND\n"
+    done = run_with(BUILD, {"docs/cli.md": f"```console\n{session}```\n\n```sh\n{script}```\n"})
+    assert done.returncode == 0, done.stderr
+    port = serve(stack, ThreadingHTTPServer, partial(SimpleHTTPRequestHandler, directory=target))
+    browser = stack.enter_context(Browser())
+    browser.open(f"http://127.0.0.1:{port}/site/docs/cli.html")
+    browser.devtools("Browser.grantPermissions", permissions=["clipboardReadWrite"])
+
+    def copy(language):
+        block = f"pre:has(.language-{language})"
+        # The button shows only while the pointer is over its block.
+        browser.click(block)
+        browser.click(f"{block} .clip-button")
+        return browser.run("return navigator.clipboard.readText()")
+
+    assert copy("console") == commands
+    assert copy("sh") == script
+    assert browser.text(".language-console") == session
+    assert browser.complaints() == []
+
+
 def test_the_site_can_be_searched_and_read_on_a_phone(target, stack):
     subprocess.check_call(BUILD, cwd=ROOT)
     port = serve(stack, ThreadingHTTPServer, partial(SimpleHTTPRequestHandler, directory=target))
