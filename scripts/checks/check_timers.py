@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that docs/design/timers.md lists each duration above a minute, and that the names on that page exist.
+"""Checks that scripts/checks/timers.md lists each duration above a minute, and that the names on that page exist.
 
 It sees the defaults of configuration keys, and constants that are products of literals. List other timers by hand.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from harness.process import ROOT, Trouble, main_with
 
-PAGE = "docs/design/timers.md"
+PAGE = "scripts/checks/timers.md"
 # The text in a definition that identifies its unit, and the seconds of that unit. The first match wins.
 UNITS = {
     r'from_millis|_MS:|\dms"': 0.001,

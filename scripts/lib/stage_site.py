@@ -15,7 +15,7 @@ from pages import all_pages
 
 SUMMARY = Path("docs/SUMMARY.md")
 # Releases install the sidebar with the manual, but not the scripts.
-NOT_IN_SIDEBAR = {SUMMARY, Path("scripts/README.md")}
+NOT_IN_SIDEBAR = {SUMMARY, Path("scripts/README.md"), Path("scripts/checks/timers.md")}
 IMAGES = {".gif", ".jpg", ".png", ".svg", ".webp"}
 # Blocks and code spans match too, so that what looks like a link in them stays as it is.
 PART = re.compile(
