@@ -172,6 +172,12 @@ def prometheus() -> None:
 
 
 @pytest.fixture
+def postgresql() -> None:
+    """A fixture for the same reason as `prometheus`."""
+    servers.install_postgresql()
+
+
+@pytest.fixture
 def script(capfd: pytest.CaptureFixture[str]) -> Callable[..., None]:
     """Runs a program of scripts/, which must succeed. A failure quotes its last lines, which give the verdict."""
 
