@@ -3,7 +3,7 @@
 # To use: p2pctl policy check config/policy.yaml
 #         p2pctl policy apply config/policy.yaml
 
-mode: enforce    # audit admits, and logs and counts what would be denied
+mode: enforce    # audit logs and counts what would be denied, and allows it for callers with credentials
 
 # Without `default`, a service that no rule matches is open to admins, coordinators and access tokens.
 # Workers and workloads need a rule.

@@ -1,41 +1,20 @@
-# A worker beside the node of coordinator.yaml. scripts/generate_certs.sh creates the certificates of both.
-# `p2pctl config show-defaults` explains these keys, and all others.
+# A worker beside the node of coordinator.yaml. `p2pctl certs generate` creates the certificates of both.
+# On a real host, `p2pctl join` writes the file for you. `p2pctl config show-defaults` explains all keys.
 
 node_id: "worker"
-coordinator_mode: false
-port: 8002
 bind_address: "0.0.0.0"
+port: 8002
 coordinator_addresses: ["127.0.0.1:8001"]
 
-# TLS
-https_enabled: true
 ssl_cert_file: "certs/worker_cert.pem"
 ssl_key_file: "certs/worker_key.pem"
+state_directory: "data/worker"
 
-# Adaptive gossip, in seconds and bytes
-gossip_interval_current: 10
-gossip_interval_min: 5
-gossip_interval_max: 30
-gossip_compression_enabled: true
-gossip_compression_threshold: 1024
-
-# Rate limits, in requests per minute and client
-rate_limit_enabled: true
+# Requests to /rpc, per minute and client. A client beyond the limit gets 429.
 rate_limit_rpc_requests: 100
 rate_limit_rpc_burst: 20
-rate_limit_health_requests: 300
-rate_limit_health_burst: 50
-rate_limit_metrics_requests: 300
-rate_limit_metrics_burst: 50
-rate_limit_grpc_requests: 0
-rate_limit_grpc_burst: 20
-rate_limit_default_requests: 200
-rate_limit_default_burst: 30
 
-# State
-state_directory: "data/worker"
-jwt_blacklist_file: "jwt_blacklist.json"
-gossip_state_file: "gossip_state.json"
-service_state_file: "service_state.json"
-
-log_level: "info"
+# The servers on this host. `p2pctl policy allow --by-name` then gives their clients a name to connect to.
+# services:
+#   - {name: db.orders, upstream: "postgres://127.0.0.1"}
+#   - {name: shop-api, upstream: "http://127.0.0.1:8080", protocol: http, health_url: /healthz}

@@ -301,7 +301,7 @@ def verbs(verb: str = "") -> Iterator[str]:
     """Yields a line with the flags of `verb`, and of each verb below it."""
     text = p2pctl(f"{verb} --help")
     yield f"{verb}: {' '.join(flags(text))}"
-    commands = text.partition("Commands:\n")[2].partition("\n\n")[0]
+    commands = text.partition("Usage:")[2].partition("\nOptions:")[0]
     for name in re.findall(r"^  (?!help )([a-z-]+)  ", commands, re.MULTILINE):
         yield from verbs(f"{verb} {name}".strip())
 

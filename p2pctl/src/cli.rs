@@ -6,6 +6,7 @@ use crate::{
         policy, rpc, services, token, top,
     },
     context::Context,
+    help,
     output::Format,
     session::{EndpointList, TokenSource},
 };
@@ -26,13 +27,23 @@ Data goes to stdout, and messages go to stderr.
 Exit codes:
   0 ok              1 failure          2 usage       3 not found
   4 not authenticated or denied        5 unreachable
-  6 degraded, or findings, such as certificates that expire soon
+  6 degraded, findings, or a change that is incomplete, such as a deploy that
+    missed a host or an eviction that a node has not confirmed
   7 partial (broadcast)                8 timed out
   64 + gRPC code    `rpc call`: the called method itself returned an error
 
 Examples:
-  p2pctl dev                        # start a local cluster, until Ctrl-C
-  # In the same folder: register a server, and give a client a port to it
+  # Create a cluster, and add a host
+  p2pctl init
+  p2pctl cluster join-token create --node worker-1 | ssh host p2pctl join -
+  # Register a server, give a client a name for it, and look for problems
+  p2pctl services register db.orders --upstream postgres://127.0.0.1
+  p2pctl policy allow db.orders --workload app --user app --nodes 'web-*' \\
+      --by-name
+  p2pctl doctor
+  # Try a local cluster, until Ctrl-C
+  p2pctl dev
+  # In the same folder: register a server, and open a local port to it
   p2pctl services register db.orders --upstream postgres://127.0.0.1
   p2pctl policy allow db.orders --workload me --user $(id -u) \\
       --nodes worker-1 --listen 15433
@@ -41,21 +52,15 @@ Examples:
       --port 8004 --coordinator-address 127.0.0.1:8001
   p2pctl cluster join-token create --node worker-3 \\
       | p2p-node --config worker-3.yaml --join -
-  # In a third terminal: call a method, issue a token, change a limit
+  # In a third terminal: call a method, and change a limit
   p2pctl rpc call p2p.v1.SystemService/GetInfo --node worker-3
-  p2pctl token issue --subject app --scope 'shop.*'
   p2pctl config set rate_limit_rpc_requests 200 --reload \\
-      --file .p2p-dev/coordinator-1/config.yaml
-  # On real hosts: create a cluster, add a host, allow a client, find problems
-  p2pctl init
-  p2pctl cluster join-token create --node worker-1 | ssh host p2pctl join -
-  p2pctl services register db.orders --upstream postgres://127.0.0.1
-  p2pctl policy allow db.orders --workload app --user app --nodes 'web-*' --by-name
-  p2pctl doctor";
+      --file .p2p-dev/coordinator-1/config.yaml";
 
 /// Manages a P2P Core service mesh, or runs a local cluster for you to try
 #[derive(Debug, Parser)]
-#[command(name = "p2pctl", version, long_version = long_version(), after_help = AFTER_HELP, max_term_width = 100)]
+#[command(name = "p2pctl", version, long_version = long_version(), after_help = AFTER_HELP)]
+#[command(max_term_width = help::WIDTH_MAX)]
 #[command(propagate_version = true, subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -180,26 +185,13 @@ impl Cli {
 }
 
 impl Cli {
-    /// The tree of verbs for parsing: environment variables that are exported but empty count as unset, and a verb's help refers
-    /// to the global options instead of listing them, so that its own options and examples fit on one screen. Empty
-    /// credentials are refused later, by the verbs that use them.
+    /// The tree of verbs for parsing: environment variables that are exported but empty count as unset. Empty credentials are
+    /// refused later, by the verbs that use them.
     fn tree() -> clap::Command {
         let is_empty =
             |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-        let root = without_variables(Self::command(), is_empty);
-        let global = root.get_arguments().filter(|arg| arg.is_global_set());
-        let global: Vec<Arg> = global.map(|arg| arg.clone().hide(true)).collect();
-        root.mut_subcommands(|verb| with_global_options_reference(verb.args(global.clone())))
+        help::lay_out(without_variables(Self::command(), is_empty))
     }
-}
-
-/// The reference to the global options in the help of each verb.
-const GLOBAL_OPTIONS: &str = "\n\nFor global options, such as --endpoint and -o json: `p2pctl --help`";
-
-/// Appends [`GLOBAL_OPTIONS`] to the help of `verb`, and of all verbs below it.
-fn with_global_options_reference(verb: clap::Command) -> clap::Command {
-    let after_help = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
-    verb.after_help(after_help + GLOBAL_OPTIONS).mut_subcommands(with_global_options_reference)
 }
 
 /// The command without the environment variables of the arguments for which `should_remove` holds.
@@ -354,24 +346,29 @@ pub(crate) enum Command {
     /// Backs up, restores and rotates the cluster's certificate authority (CA)
     #[command(subcommand, after_help = "Examples:\n  p2pctl ca backup --out shop-ca.backup")]
     Ca(ca::CaCommand),
-    /// Shows the cluster's members and status, manages join tokens, and evicts nodes
+    /// Shows the members, creates join tokens, and evicts nodes
     #[command(alias = "clusters", subcommand, after_help = "Examples:\n  p2pctl cluster nodes -o wide")]
     Cluster(cluster::ClusterCommand),
     /// Lists, describes and calls the methods that the cluster provides
     #[command(alias = "rpcs", subcommand, after_help = "Examples:\n  p2pctl rpc list")]
     Rpc(rpc::RpcCommand),
-    /// Lists, registers, deploys and connects to services, and shows their statistics
-    #[command(alias = "service", subcommand, after_help = "Examples:\n  p2pctl services list -o wide")]
+    /// Registers, deploys, lists and connects to services
+    #[command(alias = "service", subcommand)]
+    #[command(after_help = "\
+Examples:
+  p2pctl services register db.orders --upstream postgres://127.0.0.1
+  p2pctl services list -o wide")]
     Services(services::ServicesCommand),
     /// Adds, lists and removes listeners: local ports that lead to services
     #[command(alias = "listener", subcommand, after_help = "Examples:\n  p2pctl listeners list")]
     Listeners(listeners::ListenersCommand),
     /// Manages the cluster's policy: access rules and routes
-    #[command(
-        alias = "policies",
-        subcommand,
-        after_help = "Examples:\n  p2pctl policy check config/policy.yaml"
-    )]
+    #[command(alias = "policies", subcommand)]
+    #[command(after_help = "\
+Examples:
+  p2pctl policy allow db.orders --workload app --user app --nodes 'web-*' \\
+      --by-name
+  p2pctl policy check config/policy.yaml")]
     Policy(policy::PolicyCommand),
     /// Issues, exchanges, inspects and revokes access tokens
     #[command(alias = "tokens", subcommand)]

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`cli`] | the global flags and the tree of verbs |
+//! | [`help`] | the layout of `-h` and `--help`, and the groups of commands |
 //! | [`commands`] | one file per verb: its arguments, its help, its implementation |
 //! | [`session`] | connects as the global flags say, and turns connection errors into advice |
 //! | [`output`] | everything that is printed: tables, JSON, YAML, errors |
@@ -23,6 +24,7 @@ mod consent;
 mod context;
 mod error;
 mod files;
+mod help;
 mod output;
 #[cfg(test)]
 mod reference;

@@ -184,7 +184,7 @@ def test_a_rejected_release_stays_drained_on_a_quiet_rerun_after_its_node_restar
     wait_for(lambda: [each["state"] for each in site.providers()] == ["draining", "serving"], "a is back")
 
     output, restarted = site.deploy(1, release, "--min-healthy=1s")
-    assert restarted == HOSTS[:1] and "has failed its last watch" in output
+    assert restarted == HOSTS[:1] and "failed in its last deploy" in output
     assert "a stays drained" in output and "--min-healthy 0" in output
     assert site.deploy(0, "good", "--min-healthy=0")[1] == HOSTS[:2]
     assert sorted(site.deploy(0, "good", "--min-healthy=1s")[1]) == HOSTS[:2]
@@ -279,4 +279,4 @@ def test_good_releases_raise_no_alarm(new_cluster, stack, release, count):
     for _ in range(count):
         output, restarted = site.deploy(0, release, *(["--min-healthy=1s"] if count == 1 else []))
         assert sorted(restarted) == HOSTS and "warning" not in output
-        assert release != "idle" or "The watch saw no call on a, b, d" in output
+        assert release != "idle" or "No call arrived on a, b, d" in output

@@ -167,7 +167,7 @@ def test_a_token_with_a_pattern_makes_a_worker_ephemeral(new_cluster, binaries):
     Path("host/etc/passwd").write_text(f"p2p:x:{os.geteuid()}:{os.getegid()}::/{STATE}:/bin/false\n")
     os.symlink(program(binaries, "p2p-node"), "host/usr/bin/p2p-node")
     command = ["p2pctl", "join", token, "--root=host", "--node=web-2", f"--port={free_ports(1)[0]}"]
-    assert "ephemeral: nobody misses it" in subprocess.check_output(command, text=True)
+    assert "ephemeral: no alert fires" in subprocess.check_output(command, text=True)
     assert os.listdir(f"host/{STATE}") == ["joined_ephemeral"]
 
 

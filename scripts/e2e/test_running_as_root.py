@@ -113,7 +113,7 @@ def test_root_on_a_worker_gets_advice_that_helps(hosts):
     assert "not on loopback" in output and "--cert" not in output
     worker.run(output.split("`")[1])
     worker.run(register)
-    assert "admits nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
+    assert "allows nobody at a listener" in worker.attempt("p2pctl policy who db").stderr
     output = refusal(worker, "p2pctl policy allow db --caller admin")
     assert "on a coordinator's host" in output and "CA certificate" not in output
 

@@ -53,7 +53,7 @@ settings! {
     listen_socket: Option<PathBuf> = "", at start;
 
     /// Ports without TLS, through which programs on this host call services: a list such as [{listen: "127.0.0.1:8000"},
-    /// {listen: "127.0.0.1:15432", service: db.orders}]. docs/listeners.md has a table of the fields.
+    /// {listen: "127.0.0.1:15432", service: db.orders}]. docs/alternatives.md has a table of the fields.
     listeners: Vec<super::Listener> = "[]", at reload;
 
     /// The loopback ports on which the cluster's policy may open listeners on this host. Your list replaces
@@ -67,12 +67,12 @@ settings! {
     /// containers. On any other port, it leads to whatever listens on 0.0.0.0 on this host.
     names_on_loopback: bool = "false", at reload;
 
-    /// Whether this node is a coordinator, which also enrols nodes, issues access tokens and signs
+    /// Whether this node is a coordinator, which also lets new nodes join, issues access tokens and signs
     /// revocations. Run one or two per cluster, on hosts that few people can log in to. While they are down
     /// the cluster keeps serving, but those tasks, changes of the policy and renewals of certificates wait.
     coordinator_mode: bool = "false", at start;
 
-    /// Whether this worker comes and goes, as in autoscaling, so that nobody misses it once it has stopped.
+    /// Whether this worker comes and goes, as in autoscaling, so that no alert fires once it has stopped.
     /// Default: true if it has joined with a token that has a name pattern. Any other member is expected
     /// until `p2pctl leave` or `p2pctl cluster forget` retires it.
     ephemeral: Option<bool> = "", at reload;
@@ -160,12 +160,12 @@ settings! {
     /// overload the node.
     rate_limit_enabled: bool = "true", at reload;
 
-    /// Generic calls (POST /rpc and RpcService) per minute and client; 0 for no limit. Raise it for clients
+    /// Calls through POST /rpc and RpcService per minute and client; 0 for no limit. Raise it for clients
     /// that have no generated code and call often.
     rate_limit_rpc_requests: u32 = "100", at reload;
 
-    /// The number of generic calls that a client may make at once before the rate applies. Each call in a
-    /// batch counts, so choose at least the size of the largest batch.
+    /// The number of calls through POST /rpc and RpcService that a client may make at once before the rate
+    /// applies. Each call in a batch counts, so choose at least the size of the largest batch.
     rate_limit_rpc_burst: u32 = "20", at reload;
 
     /// Health checks per minute and client; 0 for no limit. A load balancer that checks every second needs 60
@@ -246,7 +246,7 @@ settings! {
     /// one; it then serves local clients, but never joins a cluster. Keep it true outside of tests.
     ssl_verify: bool = "true", at start;
 
-    /// The node's certificate (PEM, leaf first), as written by `p2pctl certs generate` or by enrolment. Here
+    /// The node's certificate (PEM, leaf first), as written by `p2pctl certs generate` or `p2pctl join`. Here
     /// and below, relative paths start at the working directory.
     ssl_cert_file: PathBuf = "node_cert.pem", at start;
 
@@ -318,7 +318,7 @@ settings! {
     /// it. The node's own streams are exempt.
     rpc_stream_idle_timeout: Duration = "1h", at reload;
 
-    /// The largest message of a generic call, and the largest body of a request to /rpc, in bytes; at least
+    /// The largest message of a call through RpcService, and the largest body of a request to /rpc, in bytes; at least
     /// 1024. A call in flight may need twice as much memory.
     rpc_max_message_bytes: u32 = "4194304", at start;
 
@@ -327,11 +327,12 @@ settings! {
     /// as much. 0 ends the calls at once.
     shutdown_grace: Duration = "10s", at reload;
 
-    /// The maximum number of open connections on the port and at listeners, which can use nine tenths of it. Beyond it, a
-    /// connection without a certificate is closed to make room: the one that has been idle longest, otherwise one on which no
-    /// token was shown either. If there is none, the new connection is refused. Keep
-    /// the process's hard limit of open files above twice this number; near it, the node makes room as well.
-    /// As many connections of TCP services may be open besides, and as many at the local socket.
+    /// The maximum number of open connections on the node's port and its listeners together. Listeners can use
+    /// nine tenths of the number. The same number is also a separate limit for the connections to TCP services,
+    /// and another one for the connections at the local socket. At the limit, the node makes room by closing a
+    /// connection without a certificate: the one that has been idle longest, or else one that has shown no token
+    /// either. If there is none, the node refuses the new connection. Keep the process's hard limit of open files
+    /// above twice this number, because the node also makes room when it nears that limit.
     connections_max: NonZeroU32 = "10000", at reload;
 
     /// The maximum number of open connections from one address; an IPv6 address counts by its first 64 bits.
@@ -362,7 +363,7 @@ settings! {
     http_preface_timeout: Duration = "10s", at reload;
 
     /// Whether /metrics requires a certificate or token; metrics name services, methods and zones. Default:
-    /// it does, except for programs on this host that connect over loopback. false admits anybody who reaches
+    /// it does, except for programs on this host that connect over loopback. false allows anybody who reaches
     /// the port. Set true if a proxy on this host passes on connections without an X-Forwarded-For header.
     metrics_require_auth: Option<bool> = "", at reload;
 
@@ -372,30 +373,25 @@ settings! {
     metrics_users: Vec<super::user::UnixUser> = "[]", at reload;
 
     /// The origins whose web pages may call methods by Connect or gRPC-Web, such as `https://app.example.com`,
-    /// or "*" for all. They need a token, or a rule that admits anonymous callers: a page never gets the
-    /// rights of its visitor's certificate. At most 64.
+    /// or "*" for all. They need a token, or a rule that allows anonymous callers: a page never gets the
+    /// permissions of its visitor's certificate. At most 64.
     cors_allowed_origins: Vec<WebOrigin> = "[]", at reload;
 
-    /// Rules on who may call which methods, checked before the built-in table: a list of rules such as
-    /// {methods: [p2p.v1.ClusterService/ListNodes], allow: ["anonymous"]}. The first rule that matches a
-    /// method refuses the callers that it does not list; the cluster's policy may refuse others. Methods are globs (shop.Orders/Get,
-    /// shop.Orders/*, shop.*, *), which match the node's own services only if they name them. allow lists anonymous, authenticated, admin, node, token, SPIFFE ids
-    /// (spiffe://CLUSTER/worker/*), subjects of tokens, workload:NAME, and uid:N for users of this host.
-    /// Tokens never reach beyond their scope. Gossip cannot be opened, nor can admin-only methods, except that uid:N may be
-    /// listed for RegisterService, DeregisterService, SetServiceState, Examine, GetConfig and Reload. A rule
-    /// for RegisterService applies to all methods that register a service. At most 64
-    /// rules; give every node the same ones.
+    /// This node's own rules on who may call which methods, in addition to the cluster's policy: a list such as
+    /// [{methods: [p2p.v1.ClusterService/ListNodes], allow: ["anonymous"]}]. The first rule that matches a method
+    /// denies the callers that it does not list. At most 64 rules; give every node the same ones. The section
+    /// "Access rules of a node" in docs/configuration.md has the details.
     access: AccessRules = "[]", at reload;
 
     /// Rules by which this coordinator gives an access token to a CI job that shows its OpenID Connect ID
-    /// token. The first rule that matches decides, and without rules every job is refused. docs/team.md has a
+    /// token. The first rule that matches decides, and without rules every job is denied. docs/ci.md has a
     /// table of the fields. At most 256. Rules in a drop-in are ignored unless only root or the node's user
     /// can write that file and its folder.
     token_exchange: Vec<super::exchange::ExchangeRule> = "[]", at reload;
 
     /// Processes, in any language, that provide services through this node: a list of mappings such as {name:
-    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. docs/services.md has a table of the fields. At most 128;
-    /// `p2pctl services register` adds others while the node runs.
+    /// shop.Orders, upstream: "http://127.0.0.1:50051"}. docs/service-settings.md has a table of the fields.
+    /// At most 128; `p2pctl services register` adds others while the node runs.
     services: Services = "[]", at reload;
 
     /// Whether `p2pctl services register` may name an address that is not on loopback. Off by default: a registration
@@ -409,7 +405,7 @@ settings! {
     /// to be the only login. A service can override it with a source_address of its own.
     source_address: Option<SourceAddress> = "", at reload;
 
-    /// Where to log each action that changes who may do what (evict, issue, revoke, enrol, register), with
+    /// Where to log each action that changes who may do what (evict, issue, revoke, join, register), with
     /// who did it, from where and with what result: a file, to which JSON lines are appended, or stderr. The
     /// log never contains tokens. If the file is moved away, a new one is created. Empty for no audit log.
     audit_log: Option<AuditTarget> = "", at start;

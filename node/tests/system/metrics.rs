@@ -18,6 +18,7 @@ compressed if `Accept-Encoding` includes gzip. Values are in base units, such as
 - **Labels**: where the table lists a label's values, all series exist from the start, with value 0. Labels without a list are \
 *open*: a series may appear only when it is first counted. Methods and services come from the cluster's registry, paths are \
 those of the HTTP endpoints, codes and statuses those of gRPC and HTTP.
+- **Endpoints** are where a node can send the calls of a service: each other node that provides the service, and each of the node's own instances.
 - **Processes**: the series of a service with an upstream exist while the service is configured or registered at the node.
 - **Number of series**: at most 512 methods are counted by name (`p2p_methods_limit`), all others together as method `other`. \
 Services have the same limit, and share `(others)`. \

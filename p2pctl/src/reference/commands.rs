@@ -1,7 +1,7 @@
 //! docs/cli.md: a section for each command, with the text, options and examples of its `--help`.
 
 use super::{assert_page, cell, plain};
-use crate::cli::Cli;
+use crate::{cli::Cli, help};
 use clap::{Arg, Command, CommandFactory as _};
 use p2p_node::app::Arguments;
 use std::{collections::BTreeSet, fs, path::Path};
@@ -108,10 +108,24 @@ fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap_or(command.get_name())
 }
 
-/// The table of the subcommands of `group`, with links to their sections.
-fn overview(group: &Command) -> String {
+/// The subcommands of `parent`, in the groups of its help.
+fn overview(parent: &Command) -> String {
+    let groups = help::groups(parent);
+    if groups.is_empty() {
+        return table_of(subcommands(parent));
+    }
+    let mut text = String::new();
+    for group in groups {
+        text += &format!("\n**{}**\n", group.title);
+        text += &table_of(group.commands.iter().map(|name| help::find(parent, name).expect("a command")));
+    }
+    text
+}
+
+/// A table of `commands`, with links to their sections.
+fn table_of<'a>(commands: impl Iterator<Item = &'a Command>) -> String {
     let mut table = "\n| command | description |\n|---|---|\n".to_owned();
-    for command in subcommands(group) {
+    for command in commands {
         let name = full_name(command);
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         table += &format!("| [`{name}`](#{}) | {} |\n", name.replace(' ', "-"), prose_cell(&about));
@@ -146,6 +160,9 @@ fn sections(command: &Command, heading: &str) -> String {
 
 /// The table of `arguments`, or nothing if the command has only --help.
 fn options<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+    // As in the help, the everyday options come first.
+    let mut arguments: Vec<&Arg> = arguments.collect();
+    arguments.sort_by_key(|arg| arg.get_help_heading().is_some());
     let mut rows = String::new();
     for arg in arguments {
         if arg.is_hide_set() || ["help", "version"].contains(&arg.get_id().as_str()) {

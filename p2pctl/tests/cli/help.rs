@@ -1,6 +1,6 @@
 //! Help for users: completions, manual pages, the version, and suggestions for misspelt names.
 
-use crate::support::{p2pctl, screen::Screen, text};
+use crate::support::{listed_verbs, p2pctl, screen::Screen, text};
 use std::{ffi::OsStr, fs, net::TcpListener, os::unix::ffi::OsStrExt as _, path::Path, process::Command};
 
 fn run(dir: &Path, args: &[&str]) -> (Option<i32>, String, String) {
@@ -41,6 +41,8 @@ fn manual_pages_match_the_help() {
     assert!(page.contains("Use it instead of an editor"), "{page}");
     assert!(!dir.path().join("man1/p2pctl-dev-node.1").exists(), "what is hidden has no page");
     assert!(page.contains(".nf\n\\&Examples:\n\\&  p2pctl config set port 9001 \\-\\-file"), "{page}");
+    let page = fs::read_to_string(dir.path().join("man1/p2pctl-services-register.1")).expect("a page");
+    assert!(page.contains("Time between health checks"), "advanced options are described: {page}");
     let page = fs::read_to_string(dir.path().join("man1/p2p-node.1")).expect("a page for the daemon");
     assert!(page.contains(".TH p2p-node 1") && page.contains("accept\\-state\\-loss"), "{page}");
     let pages = fs::read_dir(dir.path().join("man1")).expect("there").flatten();
@@ -145,10 +147,9 @@ fn the_help_of_a_verb_covers_that_verb_and_points_to_the_global_options() {
         let (_, help, _) = run(dir.path(), words);
         (help.contains("--endpoint <HOST"), help.contains("such as --endpoint and -o json: `p2pctl --help`"))
     };
-    for root in [["-h"], ["--help"]] {
-        assert_eq!(explains(&root), (true, false), "{root:?}");
-    }
-    for verb in [["cluster", "-h"].as_slice(), &["cluster", "--help"], &["cluster", "nodes", "--help"]] {
+    assert_eq!(explains(&["--help"]), (true, false));
+    assert_eq!(explains(&["-h"]), (false, false));
+    for verb in [["cluster", "--help"].as_slice(), &["cluster", "nodes", "--help"]] {
         assert_eq!(explains(verb), (false, true), "{verb:?}");
     }
     // A verb's own options take precedence over global ones of the same name.
@@ -160,13 +161,29 @@ fn the_help_of_a_verb_covers_that_verb_and_points_to_the_global_options() {
     }
 }
 
-/// Newcomers start there. The options and the examples have to be on the screen together.
 #[test]
-fn the_help_of_the_root_is_short() {
+fn the_short_help_of_every_command_fits_on_one_screen() {
+    const SCREEN_LINES: usize = 30;
     let dir = tempfile::tempdir().expect("a directory");
-    let (_, help, _) = run(dir.path(), &["--help"]);
-    assert_eq!(help, run(dir.path(), &["-h"]).1);
-    assert!(help.lines().count() <= 80, "{} lines:\n{help}", help.lines().count());
+    let (mut pending, mut checked, mut too_high) = (vec![Vec::<String>::new()], 0, Vec::new());
+    while let Some(path) = pending.pop() {
+        let help = |flag, columns| {
+            let output = p2pctl(dir.path()).args(&path).arg(flag).env("COLUMNS", columns).output();
+            text(&output.expect("ran").stdout)
+        };
+        for columns in ["80", "100"] {
+            let summary = help("-h", columns);
+            assert!(summary.lines().last().is_some_and(|line| line.starts_with("`--help` ")), "{summary}");
+            if summary.lines().count() > SCREEN_LINES {
+                too_high.push(summary);
+            }
+        }
+        checked += 1;
+        for verb in listed_verbs(&help("--help", "100")) {
+            pending.push([path.as_slice(), &[verb]].concat());
+        }
+    }
+    assert!(checked > 80 && too_high.is_empty(), "{checked} commands, too high:\n{}", too_high.join("\n"));
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl EnrolMetrics {
         Self {
             enrolments: metrics.counters(
                 "enrolments",
-                "Requests to enrol, renew or recover, by result",
+                "Requests to join, renew or recover, by result",
                 results.map(|result| Labels { result }),
             ),
             tokens: metrics.create("join_tokens", "Stored join tokens, in any state"),

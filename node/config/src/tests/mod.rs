@@ -118,7 +118,7 @@ fn the_example_files_load_and_are_short() {
         assert_eq!(config.coordinator_addresses.len(), seeds);
         assert_eq!(config.ssl_cert_file, Path::new(&format!("certs/{name}_cert.pem")));
         assert_eq!(config.ssl_ca_key_file, Path::new("certs/ca_key.pem"));
-        assert!(fs::read_to_string(&path).unwrap().lines().count() <= 70);
+        assert!(fs::read_to_string(&path).unwrap().lines().count() <= 25);
     }
 }
 

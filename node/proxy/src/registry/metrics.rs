@@ -258,7 +258,7 @@ impl RequestMetrics {
             disputed: metrics.create("services_disputed", "Services whose providers publish different descriptors; those of the majority count"),
             conflicting: metrics.create("methods_conflicting", "Methods with a different streaming kind at some providers; those providers get no calls of them"),
             unknown: metrics.create("requests_unknown_method", "Requests for methods that no node provides"),
-            ejections: metrics.create("provider_ejections", "Times a provider was ejected from load balancing because its calls failed"),
+            ejections: metrics.create("provider_ejections", "Times an endpoint was ejected from load balancing because its calls failed"),
             unnamed: metrics.create("methods_unnamed", "Methods beyond methods_limit, whose requests count as method \"other\""),
         };
         metrics.register_collector(request_metrics.clone());

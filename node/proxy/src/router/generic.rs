@@ -47,7 +47,7 @@ impl GenericCalls {
             broadcasts,
             faults: metrics.counters(
                 "generic_call_faults",
-                "Generic calls that did not reach their method",
+                "Calls through /rpc and RpcService that did not reach their method",
                 reasons,
             ),
             succeeded: results.get_or_create_owned(&ResultLabels { result: "ok" }),

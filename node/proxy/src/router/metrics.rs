@@ -74,13 +74,13 @@ impl RouterMetrics {
         metrics.register_in(
             Unit::Seconds,
             "hop_overhead",
-            "Time that forwarded calls spent at this node, not at their caller or provider",
+            "Time that forwarded calls spent at this node, not at their caller, another node or a server",
             overhead.clone(),
         );
         metrics.register_in(
             Unit::Bytes,
             "request_message_limit",
-            "Size limit for messages of generic calls and for HTTP request bodies (rpc_max_message_bytes)",
+            "Size limit for messages through RpcService and for HTTP request bodies (rpc_max_message_bytes)",
             ConstGauge::new(i64::try_from(message_max).unwrap_or(i64::MAX)),
         );
         metrics.register_collector(CircuitCollector(registry.clone()));
@@ -144,20 +144,21 @@ impl Collector for CircuitCollector {
                 CircuitState::HalfOpen => half_open += 1,
             }
         }
-        let help = "Providers of services (other nodes and processes behind this one) by the state of their circuit.";
+        let help = "Endpoints (other nodes that provide a service, and this node's own instances) by the state of their circuit.";
         let kind = prometheus_client::metrics::MetricType::Gauge;
         let mut family = encoder.encode_descriptor("circuits", help, None, kind)?;
         for (state, count) in [("closed", closed), ("open", open), ("half_open", half_open)] {
             let labels = CircuitLabels { state };
             ConstGauge::<i64>::new(count).encode(family.encode_family(&labels)?)?;
         }
-        let help = "Providers of services by whether they respond; those that do not get calls only as a last resort.";
+        let help = "Endpoints by whether they respond; those that do not get calls only as a last resort.";
         let mut family = encoder.encode_descriptor("endpoints", help, None, kind)?;
         for (condition, count) in Condition::ALL.into_iter().zip(conditions) {
             ConstGauge::<i64>::new(count)
                 .encode(family.encode_family(&[("condition", condition.as_str())])?)?;
         }
-        let help = "Providers of services that are ejected: calls do not reach them, or fail while those of others succeed.";
+        let help =
+            "Endpoints that are ejected: calls do not reach them, or fail while those of others succeed.";
         let mut family = encoder.encode_descriptor("endpoints_ejected", help, None, kind)?;
         for (reason, count) in [("broken", ejected_as_broken), ("errors", ejected_for_errors)] {
             ConstGauge::<i64>::new(count).encode(family.encode_family(&[("reason", reason)])?)?;

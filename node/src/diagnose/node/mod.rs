@@ -332,7 +332,7 @@ fn duplicate_id(noticed: Option<SystemTime>, now: SystemTime) -> Option<Finding>
     Some(finding(
         "duplicate_id",
         format!("another process holds its id and key; noticed {} s ago", ago.as_secs()),
-        "they keep replacing each other: calls and records reach sometimes one, sometimes the other",
+        "they keep replacing each other: either one may get the calls, and a copy may get nearly all of them",
         "stop one of them, and give it a name and certificate of its own: `p2pctl cluster join-token create --node NAME`, \
          then `p2p-node --join` with that name as node_id"
             .to_owned(),

@@ -1,5 +1,5 @@
 //! Distributed tracing: requests are followed through nodes and processes by the headers of W3C Trace Context, and their
-//! spans are sent to a collector by OTLP. docs/tracing.md explains how to use it.
+//! spans are sent to a collector by OTLP. docs/monitoring.md#tracing explains how to use it.
 //!
 //! | file | contents |
 //! |---|---|

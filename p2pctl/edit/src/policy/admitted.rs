@@ -220,7 +220,7 @@ impl Draft {
             let flags: String = kinds.iter().map(|kind| format!(" --caller {kind}")).collect();
             wide_rules.extend(globs.iter().filter(|glob| methods.covers(glob) || glob.covers(methods)).map(|glob| {
                 let description = format!(
-                    "line {}: {glob} admits every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
+                    "line {}: {glob} allows every {} through any node, whatever the default, as `policy allow` of 0.3.0 \
                      wrote it",
                     rule.line, comma_separated(&kinds)
                 );

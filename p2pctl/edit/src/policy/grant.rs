@@ -91,7 +91,7 @@ impl Draft {
             .is_some_and(|admission| !admission.through_any_node && admission.via.is_none());
         if has_certificate && lacks_via {
             self.notes.push(format!(
-                "A client whose certificate matches {caller} is refused for {} through any worker but the provider or \
+                "A client whose certificate matches {caller} is denied for {} through any worker but the provider or \
                  the certificate's own node. To trust other nodes to forward it, list them in the rule's `via`.",
                 methods.glob
             ));

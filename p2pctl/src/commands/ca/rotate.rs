@@ -28,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The rotation has three steps. First, every node starts to trust both the old and the new root. Next, each
 /// node gets a certificate under the new root. Finally, the nodes stop trusting the old root.
 ///
-/// The rotation waits for nodes that are offline. It skips retired nodes and the nodes that you list with
-/// --force. A skipped node may have to join the cluster again.
+/// The rotation waits for an offline node for up to 30 days. It skips retired nodes and the nodes that you list
+/// with --force. A skipped node may have to join the cluster again.
 ///
 /// If the command is interrupted, run it again to resume the rotation.
 #[derive(Debug, Args)]

@@ -4,6 +4,7 @@ use super::{file::FileOption, template::NewNode};
 use crate::{
     error::{Exit, Failure, Outcome},
     files,
+    help::ADVANCED,
     output::Output,
 };
 use clap::{Args, ValueEnum};
@@ -45,6 +46,7 @@ pub(crate) struct InitArgs {
     node_id: Option<NodeId>,
     /// Name of the cluster. By default, the cluster in the node's certificate
     #[arg(long, value_name = "ID")]
+    #[arg(help_heading = ADVANCED)]
     cluster_id: Option<ClusterId>,
     /// Port of the node
     #[arg(long, default_value_t = 8001, value_parser = clap::value_parser!(u16).range(1..))]
@@ -54,10 +56,12 @@ pub(crate) struct InitArgs {
     coordinator_addresses: Vec<Address>,
     /// Directory of the certificates. By default, certs next to the configuration file
     #[arg(long, value_name = "DIR")]
+    #[arg(help_heading = ADVANCED)]
     certs: Option<PathBuf>,
     /// Directory of the node's state. By default, /var/lib/p2p-node if the configuration file is in /etc/p2p,
     /// or else data next to the file
     #[arg(long, value_name = "DIR")]
+    #[arg(help_heading = ADVANCED)]
     state_directory: Option<PathBuf>,
     #[command(flatten)]
     file: FileOption,

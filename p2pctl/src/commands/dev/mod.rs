@@ -29,7 +29,7 @@ use plan::Plan;
 use process::Children;
 use std::{path::PathBuf, time::Instant};
 
-/// Starts a local cluster: one coordinator and some workers, with certificates
+/// Starts a local cluster of one coordinator and some workers
 ///
 /// Use it to try P2P Core, or to develop a service against a real cluster. The command lists the nodes and
 /// makes a test call. Press Ctrl-C to stop all nodes.

@@ -31,7 +31,7 @@ use p2p_types::{advice::first_few, unix::unix_now};
 use serde::Serialize;
 use std::time::Duration;
 
-/// Finds current and upcoming problems in the cluster, and shows how to fix them
+/// Finds problems in the cluster, and shows how to fix them
 ///
 /// Use it for troubleshooting and in cron jobs. Exit code 0 means that there are no findings. Exit code 6
 /// means that the output lists findings, each with the reason and the command that fixes it.
@@ -44,7 +44,7 @@ use std::time::Duration;
 /// For nodes, doctor compares the releases and the clocks, and checks which members each node can reach.
 ///
 /// Each node also checks itself. The node reports unapplied configuration changes, and problems with the
-/// state directory, file permissions or the open file limit. It also reports a duplicate node id, a CA
+/// state directory, file permissions or the open file limit. It also reports a duplicate node name, a CA
 /// without a backup, and addresses that lead to no coordinator.
 ///
 /// p2pctl connects to each node directly, with your credentials. If you use the local socket, p2pctl uses the

@@ -360,7 +360,7 @@ async fn enrol(
 
 fn describe_membership(is_ephemeral: bool) -> &'static str {
     if is_ephemeral {
-        "ephemeral: nobody misses it once it has stopped"
+        "ephemeral: no alert fires once it has stopped"
     } else {
         "permanent: the others expect it until `p2pctl leave`"
     }

@@ -49,6 +49,7 @@ mod steps;
 pub(crate) use diagnosis::stopped_node_message;
 pub(crate) use install_root::preflight_of;
 
+use crate::help::ADVANCED;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -60,6 +61,6 @@ pub(crate) struct HostOptions {
     dry_run: bool,
     /// Work on the files of another host under this directory, such as a mounted image. No node is started or
     /// stopped
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = ADVANCED)]
     root: Option<PathBuf>,
 }

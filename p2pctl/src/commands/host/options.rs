@@ -1,6 +1,6 @@
 //! The flags of `init` and `join` that become settings of the node.
 
-use crate::commands::config::display;
+use crate::{commands::config::display, help::ADVANCED};
 use clap::Args;
 use p2p_config::{AdvertiseAddress, Config, service::UpstreamTarget};
 use p2p_types::{NodeId, ServiceName};
@@ -27,6 +27,7 @@ pub(super) struct NodeOptions {
     /// Service that a server on this host provides, such as shop.Orders=http://127.0.0.1:50051; may be
     /// repeated
     #[arg(long = "service", value_name = "NAME=URL")]
+    #[arg(help_heading = ADVANCED)]
     services: Vec<ServiceFlag>,
     /// Only `join` has this flag.
     #[arg(skip)]

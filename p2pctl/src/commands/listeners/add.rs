@@ -11,6 +11,7 @@ use crate::{
     commands::{config::list_edit::ListOptions, services},
     consent::SideEffects,
     error::{Exit, Failure, Outcome},
+    help::ADVANCED,
     output::{Output, quoted},
     session::Session,
 };
@@ -57,20 +58,25 @@ pub(crate) struct AddArgs {
     protocol: Option<Protocol>,
     /// Namespace of the service
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = ADVANCED)]
     namespace: Option<Namespace>,
     /// Treat every client of the listener as this workload, regardless of Unix user or bridge
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = ADVANCED)]
     workload: Option<NodeId>,
     /// Additional name to accept in the Host header; may be repeated. Also repeat the listener's previous names,
     /// or drop them with --yes
     #[arg(long = "host", value_name = "NAME")]
+    #[arg(help_heading = ADVANCED)]
     hosts: Vec<String>,
     /// Also allow web pages from this origin to call the HTTP service (CORS); may be repeated. For example,
     /// `https://app.example`, or '*' for all origins
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = origin)]
+    #[arg(help_heading = ADVANCED)]
     origins: Vec<WebOrigin>,
     /// Go ahead even if the listener loses names, or gives other machines the rights of its workload
     #[arg(long, short)]
+    #[arg(help_heading = ADVANCED)]
     yes: bool,
     #[command(flatten)]
     pub(super) edit: ListOptions,
@@ -226,7 +232,7 @@ fn side_effects(args: &AddArgs, existing: Option<&Listener>, typed: &CommandLine
         if existing.is_none() {
             let mut on_loopback = typed.clone();
             on_loopback.set("--listen", &listen.port().to_string());
-            side_effects.offer("admit only clients on this host", on_loopback.to_string());
+            side_effects.offer("allow only clients on this host", on_loopback.to_string());
         }
     }
     side_effects
@@ -274,7 +280,7 @@ fn notes(
     // A listener without a name gets no advice on rules: its only client may be Prometheus, which needs none.
     if args.name.is_some() {
         let next = next_command(args, desired.workload, node.as_str());
-        notes.push(format!("If no rule admits its clients yet, run as an admin: {next}"));
+        notes.push(format!("If no rule allows its clients yet, run as an admin: {next}"));
     }
     notes
 }
@@ -299,7 +305,7 @@ fn exposure_notes(listen: SocketAddr, workload: Option<&NodeId>) -> Vec<String> 
         return Vec::new();
     }
     let Some(workload) = workload else {
-        return vec!["It admits users of this host, and containers whose bridge the policy names. Any other client is reset.".to_owned()];
+        return vec!["It allows users of this host, and containers whose bridge the policy names. Any other client is reset.".to_owned()];
     };
     let mut notes = vec![format!(
         "The rights of {workload} follow the address {ip}, which Docker may hand to the next project. A listener at 0.0.0.0 \

@@ -13,6 +13,7 @@ use crate::{
     command_line::CommandLine,
     consent::SideEffects,
     error::{Failure, Outcome},
+    help::ADVANCED,
     output::{Output, quoted},
     session::Session,
 };
@@ -46,6 +47,9 @@ const NAMED_MAX: usize = 8;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  p2pctl policy allow db.orders --workload app --user app --nodes 'web-*' \\
+      --by-name
+  # Allow the calls, without adding a name or a port
   p2pctl policy allow db.orders --workload shop --user shop --nodes 'web-*'
   # Let these nodes provide the service, too
   p2pctl policy allow db.orders --providers 'db-*' --dry-run
@@ -69,6 +73,7 @@ pub(crate) struct AllowArgs {
     /// Another caller to add to the rule's `allow` list, such as node, admin, token or a token's subject; may
     /// be repeated
     #[arg(long = "caller", value_name = "CALLER")]
+    #[arg(help_heading = ADVANCED)]
     callers: Vec<Allow>,
     /// Unix user name or uid of the workload. Omit this option if the workload has only containers, or for a
     /// listener that has a `workload`
@@ -85,6 +90,7 @@ pub(crate) struct AllowArgs {
     /// Replace the workload's previous settings with --user, --interface and --nodes. The change affects
     /// every service that the workload calls
     #[arg(long, requires = "workload")]
+    #[arg(help_heading = ADVANCED)]
     replace: bool,
     /// Nodes that may provide the service, in addition to those that the policy lists; * matches any text.
     /// The first rule for a service requires this with --file, and unless exactly one member announces the
@@ -93,9 +99,11 @@ pub(crate) struct AllowArgs {
     providers: Vec<NameGlob>,
     /// Protocol of the service: grpc, http or tcp. By default, the registered protocol
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     protocol: Option<Protocol>,
     /// Go ahead even if the change grants or removes more access than the arguments name
     #[arg(long, short)]
+    #[arg(help_heading = ADVANCED)]
     yes: bool,
     #[command(flatten)]
     pub(super) edit: EditOptions,
@@ -404,7 +412,7 @@ fn other_callers_note(draft: &Draft, named: &Methods, callers: &[Allow]) -> Stri
         groups.push("admins, coordinators, and access tokens within their scope, by default".to_owned());
     }
     if !groups.is_empty() {
-        return format!("Also admitted to all or part of {service}: {}.", groups.join("; and "));
+        return format!("Also allowed to call all or part of {service}: {}.", groups.join("; and "));
     }
     // 3. Nobody else is admitted.
     let policy = draft.policy();

@@ -152,7 +152,7 @@ fn cause(admission: &Admission<'_>, methods: &MethodGlob, default: DefaultAccess
             return "since the policy has `mode: audit`".to_owned();
         }
         if default != DefaultAccess::Allow {
-            return "since a policy without a default admits admins, coordinators and tokens; to close that: p2pctl policy \
+            return "since a policy without a default allows admins, coordinators and tokens; to close that: p2pctl policy \
                     default deny"
                 .to_owned();
         }

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     commands::config::file::FileOption,
     error::{Exit, Failure},
+    help::ADVANCED,
     output::{Output, printable, progress::with_progress, quoted},
     session::{Session, WAITING},
 };
@@ -29,6 +30,7 @@ const BACKOFF: Duration = Duration::from_millis(20);
 pub(super) struct EditOptions {
     /// Edit this file instead of the cluster's current policy
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     pub(super) file: Option<PathBuf>,
     /// Print the diff without applying the change
     #[arg(long)]

@@ -39,7 +39,7 @@ pub(super) async fn run(args: &GetArgs, session: &Session<'_>, output: &Output) 
     let info = session.response(connection.policy(GetPolicyRequest { discarded: args.discarded })).await?;
     if !info.closed.is_empty() {
         let closed = format!(
-            "this node lacks the cluster's policy, and refuses calls of user services: {}",
+            "this node lacks the cluster's policy, and denies calls of user services: {}",
             info.closed
         );
         if info.version == 0 {

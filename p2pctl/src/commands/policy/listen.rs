@@ -8,6 +8,7 @@ use super::{connect::command_for_containers, edit::refused_edit, methods};
 use crate::{
     commands::listeners,
     error::{Exit, Failure},
+    help::ADVANCED,
     session::Session,
 };
 use clap::Args;
@@ -20,24 +21,28 @@ use std::net::SocketAddr;
 /// The options that add a listener.
 #[derive(Debug, Args)]
 pub(super) struct ListenOptions {
-    /// Let the workload's clients connect to SERVICE.p2p.internal, on any port and also from containers. All
+    /// Let the workload's clients connect to SERVICE.p2p.internal. Any port works, also from containers. All
     /// gRPC services share the name grpc.p2p.internal
     #[arg(long, requires = "workload")]
     by_name: bool,
     /// Port to open on the workload's nodes: PORT, or a loopback address and port. By default, nodes accept
     /// the ports 10000 to 19999. A port for a gRPC service leads to all gRPC and HTTP services
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address, requires = "workload")]
+    #[arg(help_heading = ADVANCED)]
     listen: Option<ListenAddress>,
     /// Namespace that the listener of a gRPC service leads to. By default, that of the registered service
     #[arg(long, value_name = "NAME", requires = "workload")]
+    #[arg(help_heading = ADVANCED)]
     namespace: Option<Namespace>,
     /// Your own name for the service, such as db.internal; may be repeated. An HTTP or gRPC listener accepts
     /// it in the Host header, in addition to its previous names. With --by-name, the output has its DNS record
     #[arg(long = "host", value_name = "NAME", value_parser = parse_host, requires = "workload")]
+    #[arg(help_heading = ADVANCED)]
     hosts: Vec<String>,
     /// Also allow web pages from this origin to call the HTTP service (CORS); may be repeated. For example,
     /// `https://app.example`, or '*' for all origins
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = listeners::origin, requires = "workload")]
+    #[arg(help_heading = ADVANCED)]
     origins: Vec<WebOrigin>,
 }
 

@@ -103,17 +103,17 @@ pub(super) async fn run(args: &WhoArgs, session: &Session<'_>, output: &Output) 
 
     output.list("PolicyAccessList", &rows, |_| table(&rows))?;
     if rows.is_empty() {
-        output.note(&format!("The policy admits no such caller to {}.", shell_argument(&named.glob)));
+        output.note(&format!("The policy allows no such caller to call {}.", shell_argument(&named.glob)));
     }
     if matches!(named.protocol, Some(Protocol::Tcp | Protocol::Http))
         && draft.policy().default != DefaultAccess::Deny
     {
-        output.note("The default admits nobody at a listener of this service; a rule must name the caller.");
+        output.note("The default allows nobody at a listener of this service; a rule must name the caller.");
     }
     if !are_services_known {
         output.note(
             "No cluster has listed its services, so their protocols are unknown. The callers that a listener \
-             admits can differ from these rows.",
+             allows can differ from these rows.",
         );
     } else if named.protocol.is_none()
         && let Some(service) = methods::service(&named.glob)

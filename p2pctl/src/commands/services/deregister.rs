@@ -11,8 +11,8 @@ use serde::Serialize;
 
 /// Removes a registered instance from the connected node
 ///
-/// Use it when an instance is permanently gone. Calls in flight finish. Drain the service first, so that
-/// calls on the way to the node do not fail.
+/// Use it when an instance is permanently gone. Calls in flight finish, and new calls go to other
+/// instances. To wait for the calls in flight before you stop your server, run `services drain` first.
 ///
 /// Also use it after you move a registered service into the node's configuration file and reload the node.
 /// The entry in the file then keeps serving calls.
@@ -21,7 +21,6 @@ use serde::Serialize;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  p2pctl services drain shop.Orders
   p2pctl services deregister shop.Orders --yes")]
 pub(crate) struct DeregisterArgs {
     #[command(flatten)]

@@ -6,6 +6,7 @@ use crate::{
     commands::labels,
     consent::SideEffects,
     error::{Exit, Failure, Outcome},
+    help::ADVANCED,
     output::{Detail, Output, progress::with_progress, quoted},
     session::{Session, WAITING},
 };
@@ -47,11 +48,11 @@ const FENCE_ADVICE: &str = "The health URL fences this server, as it should a da
 const PG_HBA_ADVICE: &str = "The health check does not test pg_hba.conf. If that has no line for this address, add one such as \
     `host all all samehost scram-sha-256`, or with hostssl if you require TLS.";
 
-/// Registers your server with the connected node, as an instance of a service
+/// Registers your server as an instance of a service
 ///
-/// Use it for any gRPC, HTTP or TCP server that runs next to a node. The node connects to your server and
+/// Use it on the host of any gRPC, HTTP or TCP server. The connected node checks your server's health, and
 /// publishes the service through service discovery. Every node in the cluster can then route calls to the
-/// instance.
+/// instance. Next, allow a client with `policy allow`.
 ///
 /// A registration lasts until you run `services deregister`, and survives restarts of the node.
 ///
@@ -59,12 +60,12 @@ const PG_HBA_ADVICE: &str = "The health check does not test pg_hba.conf. If that
 /// server does not trust clients as local. The command prints that address. If PostgreSQL, MySQL or Redis asks
 /// for no password from that address, p2pctl stops.
 ///
-/// A gRPC service needs a schema only for JSON calls and reflection. If your server supports reflection, the
-/// node reads the schema automatically.
+/// A gRPC service works without a schema. With a schema, it also gets JSON calls, reflection, retries and the
+/// default timeout. If your server supports reflection, the node reads the schema automatically.
 ///
 /// Registering the same name and instance again replaces the earlier registration, so repeat every flag. If you
 /// leave out a setting that affects calls or health checks, p2pctl stops, and prints the command that keeps it.
-/// A drained or disabled instance keeps that state until you run `services enable`.
+/// Registering does not enable a drained or disabled instance.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -80,115 +81,140 @@ Examples:
   p2pctl services register shop.Search --upstream https://localhost:8443 \\
       --tls-ca search_ca.pem --max-concurrent 64 --label release=blue")]
 pub(crate) struct RegisterArgs {
-    /// Name of the service. For HTTP and TCP, choose a name such as shop-api or db.orders. For gRPC, use the
-    /// full name (package.Service) or a pattern ('package.*'). By default, all gRPC services that reflection
-    /// or the schema lists are registered
+    /// Name of the service, such as shop-api or db.orders. For gRPC, use the full name (package.Service) or a
+    /// pattern ('package.*'). By default, all gRPC services that reflection or the schema lists are registered
     #[arg(value_parser = super::parse_name)]
     name: Option<ServiceName>,
-    /// Address of your server: http://HOST:PORT, https:// for TLS, unix:PATH, or tcp://HOST:PORT for plain
-    /// TCP. For a health check in the server's own protocol, write postgres://HOST, mysql://, redis://,
-    /// memcached:// or amqp:// instead of tcp://
+    /// Address of your server: http://HOST:PORT, https://, postgres://HOST, mysql://, redis://, memcached://,
+    /// amqp://, tcp:// for any other protocol, or unix:PATH. A database's own scheme gives it a health check
+    /// in its own protocol
     #[arg(long, value_name = "URL")]
     upstream: UpstreamTarget,
-    /// Protocol of your server: grpc, http (REST APIs, WebSockets) or tcp. The default is tcp for a tcp://
-    /// upstream, and grpc otherwise
+    /// Protocol of your server: http (REST APIs, WebSockets), grpc (the default for http://) or tcp.
+    /// The default is tcp for tcp:// and the database schemes, and grpc otherwise
     #[arg(long, value_name = "NAME")]
     protocol: Option<Protocol>,
     /// Namespace that separates the service from other services with the same name. The full name becomes
     /// NAMESPACE.NAME
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = ADVANCED)]
     namespace: Option<Namespace>,
     /// Name of the instance, if the host runs several instances of the service
     #[arg(long, value_name = "NAME", default_value = "default")]
     instance: InstanceName,
     /// A .proto file with the schema, for a server without reflection; may be repeated
     #[arg(long, value_name = "FILE", conflicts_with = "descriptors")]
+    #[arg(help_heading = ADVANCED)]
     proto: Vec<PathBuf>,
     /// Directory to search for .proto files and imports; may be repeated
     #[arg(long = "import-path", short = 'I', value_name = "DIR", requires = "proto")]
+    #[arg(help_heading = ADVANCED)]
     import_paths: Vec<PathBuf>,
     /// The schema as a FileDescriptorSet, as written by `protoc --include_imports --descriptor_set_out FILE`
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = ADVANCED)]
     descriptors: Option<PathBuf>,
     /// Ignore the server's reflection, for example because the reflection is incomplete
     #[arg(long, requires = "name")]
+    #[arg(help_heading = ADVANCED)]
     no_reflection: bool,
     /// Timeout of HTTP requests, and of gRPC calls that have no deadline, or 0 for no timeout. Default: none for
     /// HTTP, and rpc_default_timeout for gRPC
     #[arg(long, value_name = "TIME", value_parser = p2p_config::parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     call_timeout: Option<Duration>,
-    /// How long a gRPC stream may be idle, or 0 for no limit. Overrides rpc_stream_idle_timeout
+    /// How long a gRPC stream, HTTP request or TCP connection may go without data, or 0 for no limit. Default:
+    /// rpc_stream_idle_timeout for gRPC, and no limit otherwise
     #[arg(long, value_name = "TIME", value_parser = p2p_config::parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     stream_idle_timeout: Option<Duration>,
     /// Type of health check: auto (the protocol of a database, or grpc.health.v1 if the server supports it),
     /// grpc, tcp or none
     #[arg(long, value_name = "HOW", default_value = "auto")]
+    #[arg(help_heading = ADVANCED)]
     health: HealthCheck,
-    /// An http:// or https:// URL that returns a 2xx status while the instance is healthy. For an HTTP
-    /// service, a path such as /healthz is enough. An instance that fails the check stops getting calls. For
+    /// Path or URL that returns a 2xx status while the instance is healthy, such as /healthz. For an HTTP
+    /// service, a path is enough. An instance that fails the check stops getting calls. For
     /// a TCP or gRPC service, the node also closes open connections and streams, unless you pass --no-fence.
     /// Running HTTP requests finish
     #[arg(long, value_name = "URL", conflicts_with = "health")]
     health_url: Option<HealthUrl>,
     /// Time between health checks
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = p2p_config::parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     health_interval: Duration,
     /// How long a health check may take, at most 20s
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = p2p_config::parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     health_timeout: Duration,
     /// Host header to send with requests for the health URL, if your server checks that header
     #[arg(long, value_name = "NAME", requires = "health_url")]
+    #[arg(help_heading = ADVANCED)]
     health_host: Option<HealthHost>,
     /// Keep connections and streams open when the health check fails. Use this option if the health URL
     /// reports whether the server is ready, rather than whether the server is the primary
     #[arg(long, requires = "health_url", conflicts_with_all = ["standby", "one_active"])]
+    #[arg(help_heading = ADVANCED)]
     no_fence: bool,
     /// Maximum number of concurrent calls to the instance. Additional calls go to other instances, wait for
     /// the route's queue_timeout, or are rejected
     #[arg(long, value_name = "N")]
+    #[arg(help_heading = ADVANCED)]
     max_concurrent: Option<NonZeroU32>,
     /// CA certificate (PEM) for verifying an https upstream or health URL. The node keeps a copy, so register
     /// again when the certificate changes
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = ADVANCED)]
     tls_ca: Option<PathBuf>,
     /// Client certificate (PEM) for an https server that requires mTLS. The file must be on the node's host.
     /// The node reads the file for each connection
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
+    #[arg(help_heading = ADVANCED)]
     tls_cert: Option<PathBuf>,
     /// Private key (PEM) for --tls-cert. The file must be on the node's host
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    #[arg(help_heading = ADVANCED)]
     tls_key: Option<PathBuf>,
     /// Name that the certificate of an https upstream or health URL must have, such as api.internal. The node
     /// also sends this name to the server (SNI). Default: the host in the URL
     #[arg(long, value_name = "NAME", requires = "tls_ca")]
+    #[arg(help_heading = ADVANCED)]
     tls_server_name: Option<TlsServerName>,
     /// Address from which the node connects to a server on loopback. With 127.0.0.1, the server may let every
     /// allowed client in without a password. Default: the node's source_address, or else the host's own address
     #[arg(long, value_name = "IP")]
+    #[arg(help_heading = ADVANCED)]
     source_address: Option<SourceAddress>,
     /// Remove the registration once your server has not responded for this long. With 0, the registration is
     /// permanent
     #[arg(long, value_name = "TIME", default_value = "0", value_parser = p2p_config::parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     lease: Duration,
     /// Label to publish with the service, as shown by `services list -o wide`; may be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = labels::pair)]
+    #[arg(help_heading = ADVANCED)]
     labels: Vec<(String, String)>,
     /// Share connections to an HTTP server among the clients that have the same identity and entry node
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     share_connections: bool,
     /// Take no precautions for HTTP bodies that start like a request. Safe if the server discards unread bodies
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     no_check_bodies: bool,
     /// The instance is a standby, which fails its health check on purpose while another instance is active
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     standby: bool,
     /// Only one instance of the service may get calls at a time, such as a database's primary. Pass this flag
     /// for every instance. Implies --standby
     #[arg(long)]
+    #[arg(help_heading = ADVANCED)]
     one_active: bool,
     /// Register a database that asks for no password, and drop the settings of an earlier registration that this
     /// command leaves out
     #[arg(long, short)]
+    #[arg(help_heading = ADVANCED)]
     yes: bool,
 }
 

@@ -30,11 +30,13 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 /// Revokes access tokens on all nodes, permanently
 ///
 /// Use it when a token has leaked, or to revoke all tokens of a subject. Select the tokens with --jti,
-/// --token or --subject. You need an admin certificate.
+/// --token or --subject. You need an admin certificate, or you must be root on a coordinator's host.
 ///
-/// The revocation takes effect at once: the nodes reject calls with the token and close the connections that
-/// used the token. The command then waits until the live members confirm that, and checks the name against
-/// the records of issued tokens. An unknown name is revoked all the same.
+/// Every reachable node at once rejects calls with the token, and closes the connections that used the token.
+/// A node that is cut off accepts the token until it reaches another node. The command waits until the live
+/// members confirm the revocation, and names the members that have not.
+///
+/// p2pctl also checks the name against the records of issued tokens. An unknown name is revoked all the same.
 ///
 /// The command does not ask for confirmation, because a leak is urgent and a new token is easy to issue.
 #[derive(Debug, Args)]
@@ -54,7 +56,8 @@ pub(crate) struct RevokeArgs {
     /// Token to revoke. @FILE reads a file, and - reads stdin. P2PCTL_TOKEN is ignored
     #[arg(long, value_name = "TOKEN|@FILE|-", allow_hyphen_values = true)]
     token: Option<TokenSource>,
-    /// Revoke all tokens of this subject, including tokens that are issued within the next minute
+    /// Revoke all existing tokens of this subject. A token that you issue afterwards works, unless its
+    /// coordinator issues it within a minute and has not yet heard of the revocation
     #[arg(long, value_name = "NAME")]
     subject: Option<Subject>,
     /// Also revoke tokens that are issued before this time. Give a date such as 2026-12-24T18:00:00Z, or a
@@ -181,9 +184,8 @@ pub(crate) async fn run(args: &RevokeArgs, session: &Session<'_>, output: &Outpu
         confirmations: receipt.confirmations(),
         similar: name_check.similar(),
     };
-    output
-        .changed(true)
-        .object("Revocation", &body, |_| describe_revocation(&info, unix_now()) + &receipt.text())?;
+    let text = describe_revocation(&info, args.before, unix_now()) + &receipt.text();
+    output.changed(true).object("Revocation", &body, |_| text.clone())?;
     for gap in describe_gaps(&records) {
         output.note(&gap);
     }
@@ -265,18 +267,18 @@ fn by_token(text: String, endpoint: &Endpoint) -> Result<What, Failure> {
     token.id().map(What::Jti).ok_or_else(|| Failure::usage("--token: nothing to revoke, since it has no id"))
 }
 
-fn describe_revocation(info: &RevocationInfo, now: i64) -> String {
+/// `before` is `--before`. Without it, the revocation's own time is a minute ahead, although new tokens work at once.
+fn describe_revocation(info: &RevocationInfo, before: Option<i64>, now: i64) -> String {
+    let name = &info.name;
     let until = relative(info.expires_at.as_ref(), now);
-    match info.before.as_ref() {
-        Some(before) => format!(
-            "revoked all tokens of {} issued before {}; the revocation is kept until they have expired, {until}\n",
-            info.name,
-            rfc3339(before.seconds),
-        ),
-        None => {
-            format!("revoked token {}; the revocation is kept until it has expired, {until}\n", info.name)
-        }
+    if info.before.is_none() {
+        return format!("revoked token {name}; the revocation is kept until it has expired, {until}\n");
     }
+    let tokens = match before {
+        Some(time) => format!("all tokens of {name} issued before {}", rfc3339(time)),
+        None => format!("all existing tokens of {name}"),
+    };
+    format!("revoked {tokens}; the revocation is kept until they have expired, {until}\n")
 }
 
 /// The time in RFC 3339 format; empty if it is out of range.
@@ -323,12 +325,16 @@ mod tests {
             expires_at: time(86_400),
         };
         assert_eq!(
-            describe_revocation(&token, 0),
+            describe_revocation(&token, None, 0),
             "revoked token ab; the revocation is kept until it has expired, in 1d\n"
         );
         let subject = RevocationInfo { kind: "subject".into(), name: "ci".into(), before: time(60), ..token };
         assert_eq!(
-            describe_revocation(&subject, 0),
+            describe_revocation(&subject, None, 0),
+            "revoked all existing tokens of ci; the revocation is kept until they have expired, in 1d\n"
+        );
+        assert_eq!(
+            describe_revocation(&subject, Some(60), 0),
             "revoked all tokens of ci issued before 1970-01-01T00:01:00Z; the revocation is kept until they \
              have expired, in 1d\n"
         );

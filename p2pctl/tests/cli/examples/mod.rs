@@ -9,7 +9,7 @@
 mod process;
 mod sessions;
 
-use crate::support::{Dev, issuer, p2pctl, text, upstream::descriptors};
+use crate::support::{Dev, issuer, listed_verbs, p2pctl, text, upstream::descriptors};
 use p2p_identity::{ExpectedIdentity, GenerateRequest, IdentityFiles, NodeIdentity, UnixTime, generate};
 use p2p_types::Role;
 use sessions::{CLUSTER, FILES, HOSTS, Step, on_hosts, play};
@@ -25,7 +25,7 @@ use std::{
 /// Examples that exit with 6: something was found.
 const FINDS: &[&str] = &[
     "p2pctl cluster evict worker-3 --yes -o json | jq .missing",
-    // The default still admits coordinators and tokens.
+    // The default still allows coordinators and tokens.
     "p2pctl policy disallow db.orders --caller node --caller token --dry-run",
     // Earlier examples leave services without a server.
     "p2pctl doctor",
@@ -33,7 +33,28 @@ const FINDS: &[&str] = &[
     "p2pctl doctor --expires-within 90d -o json | jq -r '.items[] | \"\\(.subject): \\(.fix)\"'",
 ];
 
-/// Collects the examples of the verb `path` and of all below it, in the order of the help.
+/// The examples share a cluster, and those of these verbs depend on what earlier ones leave behind. They run in this order,
+/// after those of the other verbs in the same list.
+const ORDER: &[&str] = &[
+    "certs",
+    "ca",
+    "cluster",
+    "join-token",
+    "rpc",
+    "services",
+    "drain",
+    "listeners",
+    "policy",
+    "token",
+    "config",
+    "context",
+    "top",
+    "doctor",
+    "health",
+    "metrics",
+];
+
+/// Collects the examples of the verb `path` and of all below it.
 fn examples(dir: &Path, path: &[String], collected: &mut Vec<String>) {
     let output = p2pctl(dir).args(path).arg("--help").output().expect("ran");
     let help = text(&output.stdout).replace("\\\n      ", "");
@@ -45,13 +66,10 @@ fn examples(dir: &Path, path: &[String], collected: &mut Vec<String>) {
     // An example starts its line; two spaces separate it from its explanation.
     let lines = section("Examples:").into_iter().filter(|line| line.contains("p2pctl"));
     collected.extend(lines.map(|line| line.trim().split("  ").next().unwrap_or_default().to_owned()));
-    for line in section("Commands:") {
-        // Long descriptions continue on lines with deeper indentation.
-        let Some(verb) = line.strip_prefix("  ").filter(|line| !line.starts_with(' ')) else { continue };
-        let verb = verb.split_whitespace().next().expect("a verb").to_owned();
-        if verb != "help" {
-            examples(dir, &[path, &[verb]].concat(), collected);
-        }
+    let mut verbs = listed_verbs(&help);
+    verbs.sort_by_key(|verb| ORDER.iter().position(|name| name == verb));
+    for verb in verbs {
+        examples(dir, &[path, &[verb]].concat(), collected);
     }
 }
 

@@ -125,3 +125,21 @@ impl Drop for Dev {
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+/// The subcommands that the output of `--help` lists.
+pub(crate) fn listed_verbs(help: &str) -> Vec<String> {
+    let after_usage = help.lines().skip_while(|line| !line.starts_with("Usage:"));
+    let mut verbs = Vec::new();
+    for line in after_usage.take_while(|line| *line != "Options:") {
+        // A name is indented by two spaces, and two spaces separate it from its description.
+        let Some((name, _)) = line.strip_prefix("  ").and_then(|line| line.split_once("  ")) else {
+            continue;
+        };
+        let is_verb =
+            !name.is_empty() && name.chars().all(|letter| letter.is_ascii_lowercase() || letter == '-');
+        if is_verb && name != "help" {
+            verbs.push(name.to_owned());
+        }
+    }
+    verbs
+}

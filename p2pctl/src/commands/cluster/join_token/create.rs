@@ -38,8 +38,8 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = role)]
     role: Role,
     /// Name of the only node that may join with the token, or a pattern such as 'web-*'. A pattern makes
-    /// the hosts ephemeral unless they set `ephemeral: false`: nobody misses them once they have stopped, and
-    /// new hosts may reuse their names
+    /// the hosts ephemeral unless they set `ephemeral: false`. When an ephemeral host stops, no alert fires,
+    /// and a new host may reuse its name
     #[arg(long, value_name = "NAME", value_parser = name_or_pattern)]
     node: Option<String>,
     /// Service that the nodes may provide, such as shop.Orders or 'shop.*'. By default, all services except

@@ -35,6 +35,7 @@ mod verdict;
 
 use crate::{
     error::{Failure, Outcome},
+    help::ADVANCED,
     output::Output,
     session::Session,
 };
@@ -49,21 +50,26 @@ use routing::Routing;
 use std::time::Duration;
 use unserved::UnservedCalls;
 
-/// Runs a rolling deploy: drains each host, runs your command, and waits until the instances are healthy
+/// Runs a rolling deploy, which restarts one host at a time
 ///
-/// Use it to deploy a new release without downtime. Before it starts, p2pctl checks that the restart will not
+/// Use it to deploy a new release without downtime. On each host, p2pctl drains the instances, runs your
+/// command, and waits until the instances are healthy.
+///
+/// Before it starts, p2pctl checks that the restart will not
 /// fail any calls. That needs another healthy instance, or a route with queue_timeout. Hosts that get no
 /// traffic or whose calls fail are deployed first.
 ///
-/// Your command runs on this machine, without a shell. p2pctl replaces {node} in the command with the node id
+/// Your command runs on this machine, without a shell. p2pctl replaces {node} in the command with the node name
 /// of each host. If the command contains {instance}, p2pctl deploys one instance at a time, and replaces
 /// {instance} with its name. Every run of the command gets the same standard input.
 ///
 /// After the restart, an instance must stay healthy for --min-healthy, and most of its calls must succeed.
 /// It also fails if it answers no request, or almost only with 4xx although that is unusual for the service.
 ///
-/// The deploy stops at the first failure. A drain ends within 15 seconds of the deploy, even if p2pctl is
-/// killed. Only an instance whose calls fail the watch, while those of another instance succeed, stays drained.
+/// The deploy stops at the first failure. If an instance's calls fail during --min-healthy while those of
+/// another instance succeed, the failing instance stays drained. Every other instance that the deploy has
+/// drained is enabled again. If p2pctl is killed, that takes up to 15 seconds.
+///
 /// If another deploy of the same service is under way, this one waits for its turn.
 ///
 /// Exit code 6 means that a host was down or an instance arrived too late, so the old release may still run. Exit
@@ -72,9 +78,9 @@ use unserved::UnservedCalls;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  p2pctl services deploy shop.Orders -- systemctl restart orders
   p2pctl services deploy shop.Orders --all -- \\
       ssh {node} systemctl restart orders
+  p2pctl services deploy shop.Orders -- systemctl restart orders
   p2pctl services deploy shop.Orders --all --dry-run -- \\
       ssh {node} systemctl restart orders@{instance}")]
 pub(crate) struct DeployArgs {
@@ -91,6 +97,7 @@ pub(crate) struct DeployArgs {
     /// Deploy only this instance on each host. An instance that was registered without a name is called
     /// `default`
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = ADVANCED)]
     instance: Option<InstanceName>,
     /// How long a restarted instance may take to become healthy, including a reboot of its host
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_wait)]
@@ -102,10 +109,13 @@ pub(crate) struct DeployArgs {
     /// Stop the command and its descendants, and fail the deploy, if the command runs longer than this. By
     /// default, there is no limit
     #[arg(long, value_name = "TIME", value_parser = parse_command_timeout)]
+    #[arg(help_heading = ADVANCED)]
     command_timeout: Option<Duration>,
-    /// How long to wait for calls in flight before they are cut. By default 30s. If new calls are queued in
-    /// the meantime, streams get 5s, and unanswered requests a third of the queue_timeout, but at least 5s
+    /// How long to wait for calls in flight before they are cut. By default 30s. The default is shorter if
+    /// no other instance is serving and the route has a queue_timeout, even while no call is queued. Streams and
+    /// TCP connections then get 5s, and unanswered requests a third of the queue_timeout, but at least 5s
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(help_heading = ADVANCED)]
     drain_wait: Option<Duration>,
     /// Deploy even if calls will fail during the restart
     #[arg(long)]

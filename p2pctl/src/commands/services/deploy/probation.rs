@@ -200,8 +200,8 @@ fn describe(symptom: Symptom, upstream: &UpstreamInfo, service: &ServiceInfo) ->
             "If that is intended, deploy with --min-healthy 0.",
         ),
         Symptom::NotCleared => (
-            "it has failed its last watch, and no response has shown that it works now".to_owned(),
-            "Deploy again while it gets calls, or skip the watch with --min-healthy 0.",
+            "its calls failed in its last deploy, and no response has shown that it works now".to_owned(),
+            "Deploy again while it gets calls, or skip this check with --min-healthy 0.",
         ),
     };
     let name = with_instance(&service.name, &upstream.instance);

@@ -89,7 +89,7 @@ impl<'a> StepProgress<'a> {
     /// Prints that the watch saw no call of `instance`, and remembers that for the deploy's report.
     pub(super) fn report_no_call(&self, instance: &str) {
         self.has_seen_no_call.set(true);
-        self.print(&format!("the watch saw no call of {instance}"));
+        self.print(&format!("{instance} got no call during --min-healthy"));
     }
 
     pub(super) fn has_seen_no_call(&self) -> bool {

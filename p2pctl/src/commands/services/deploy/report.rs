@@ -73,7 +73,7 @@ impl DeployReport {
             return None;
         }
         Some(format!(
-            "The watch saw no call on {}, so only health checks have tested the release there.",
+            "No call arrived on {} during --min-healthy, so only health checks have tested the release there.",
             listed(&self.watched_without_calls)
         ))
     }
@@ -123,7 +123,7 @@ impl DeployReport {
         }
         failure
             .line("To roll back, run the deploy again with the command that installs the previous release.")
-            .line("If the watch has failed and no client is calling now, add --min-healthy 0.")
+            .line("If calls have failed during --min-healthy and no client is calling now, add --min-healthy 0.")
     }
 }
 

@@ -198,7 +198,8 @@ impl Restart<'_> {
         if !results.is_empty()
             && let Err(error) = self.lease_client.store_watch_results(results).await
         {
-            self.progress.print(&format!("warning: the result of the watch could not be stored: {error}"));
+            self.progress
+                .print(&format!("warning: the result of --min-healthy could not be stored: {error}"));
         }
     }
 

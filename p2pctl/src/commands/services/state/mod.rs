@@ -102,7 +102,7 @@ pub(crate) struct DisableArgs {
 /// Use it before you stop your server, so that no call fails. To drain and restart in one step, use
 /// `services deploy`.
 ///
-/// The service stays drained across restarts, until you run `services enable`.
+/// The service stays drained across restarts, until you run `services enable` or deploy the service.
 ///
 /// Exit code 8 means that calls were still in flight after --wait. The service keeps draining in that case.
 #[derive(Debug, Args)]
