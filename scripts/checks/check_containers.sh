@@ -43,7 +43,7 @@ nspawn_with_containers() {
 }
 
 # block FILE: prints the block of the pages that has this file name.
-block() { awk -v name="$1" '/^```/ { is_inside = $2 == name; next } is_inside' docs/containers.md docs/deploys.md; }
+block() { awk -v name="$1" '/^```/ { is_inside = $2 == name; next } is_inside' docs/containers.md docs/deploys.md docs/alternatives.md; }
 # project NAME ARGUMENT...: runs Compose on web-1.
 project() {
     folder=$1
@@ -119,6 +119,16 @@ follow docs/containers.md#connect-a-container-to-a-service docs/containers.md#po
 project shop up --detach
 # shellcheck disable=SC2016  # the container's variable
 expect "the page's client" "$(project shop exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
+
+echo "==> an existing URL"
+follow docs/names.md#keep-your-existing-urls
+mkdir "$on_web/existing"
+block shop/compose.yaml | sed 's/db.orders.p2p.internal/db.internal/' >"$on_web/existing/compose.yaml"
+project shop down
+project existing up --detach
+# shellcheck disable=SC2016  # the container's variable
+expect "the client with its own name" "$(project existing exec -T app sh -c 'psql "$DATABASE_URL" -Atc "select 7"')" 7
+project existing down
 rootless import --change 'ENV PGPASSWORD=secret' - shop-app <"$on_web/app.tar" >/dev/null 2>&1
 
 echo "==> ten deploys of Redis under load"
@@ -127,7 +137,7 @@ on web-1 docker import --change 'CMD ["redis-server", "--protected-mode", "no", 
 mkdir "$on_web/cache"
 block compose.yaml >"$on_web/cache/compose.yaml"
 project cache up --detach --wait
-on web-1 p2pctl services register cache --upstream tcp://127.0.0.1:6379
+on web-1 p2pctl services register cache --upstream redis://127.0.0.1 --yes
 on c-1 sh -ec "
     p2pctl listeners add cache --listen 16379 --protocol tcp
     p2pctl policy allow cache --workload local --user root --nodes c-1 --providers web-1
@@ -252,7 +262,7 @@ on c-1 p2pctl listeners add shop-api --listen 18080 >/dev/null 2>&1
 await c-1 '^3$' sh -c 'curl --silent "http://127.0.0.1:18080/name?[1-30]" | sort -u | wc -l'
 
 echo "==> a node as a sidecar, twice"
-follow docs/containers.md#run-a-node-as-a-sidecar
+follow docs/alternatives.md#run-a-node-as-a-sidecar
 for _ in first second; do
     project jobs up --detach --wait
     expect "the sidecar's client" "$(project jobs exec -T app psql -h 127.0.0.1 -p 15432 -U shop postgres -Atc 'select 7')" 7

@@ -11,7 +11,7 @@
 #
 # Arguments: --clone (use a new clone of the last commit, built as the pages say; needs the ports 8001 to 8003), --binaries DIR
 # (with DIR/examples; default: build them in the release profile), --links-only,
-# --tutorial-only (with the README, the two nodes by hand, and team.md)
+# --tutorial-only (with the README, the nodes by hand, access tokens and laptops)
 set -eu
 cd "$(dirname "$0")/../.."
 
@@ -86,8 +86,7 @@ echo "==> README.md"
 mkdir "$work/readme" "$work/cargo"
 ln -s "$PWD/scripts/lib/prebuilt_cargo.sh" "$work/cargo/cargo"
 PREBUILT=$bin PATH=$work/cargo:$PATH XDG_CONFIG_HOME=$work/readme TMPDIR=$work python3 scripts/lib/run_docs.py \
-    --folder "$work/readme" --with-files --only clone README.md#quick-start README.md#try-the-cluster \
-    README.md#start-two-nodes-of-your-own
+    --folder "$work/readme" --with-files --only clone README.md#quick-start README.md#try-the-cluster
 
 PATH=$bin:$bin/examples:$PATH
 
@@ -97,16 +96,16 @@ follow() {
     folder=$(mktemp -d "$work/XXXXXX")
     XDG_CONFIG_HOME=$folder TMPDIR=$work python3 scripts/lib/run_docs.py --folder "$folder" "$@"
 }
-follow docs/by-hand.md docs/backup.md#recovery-drill --with-files
+follow docs/alternatives.md#start-nodes-by-hand docs/backup.md#recovery-drill --with-files
 follow docs/tutorial.md
-follow docs/team.md
+follow docs/tokens.md
+follow docs/laptop.md
 [ -z "$tutorial_only" ] || exit 0
 # Each guide stands alone.
 follow docs/grpc.md
 follow docs/rust.md
-follow docs/calling.md
-follow docs/limits.md
-follow docs/deploys.md
+follow docs/alternatives.md#call-a-node-directly docs/alternatives.md#with-p2pctl docs/alternatives.md#with-curl \
+    docs/alternatives.md#with-json-rpc docs/alternatives.md#with-grpcurl docs/alternatives.md#tokens-that-issue-tokens
 follow docs/monitoring.md
 follow docs/operating.md
 follow docs/certificates.md
@@ -115,8 +114,6 @@ follow docs/joining.md
 follow docs/services.md
 follow docs/policy.md docs/backup.md#back-up-the-policy
 follow docs/staging.md
-follow docs/troubleshooting.md
 follow docs/upgrading.md
 follow docs/production.md
 follow docs/configuration.md
-follow docs/tracing.md

@@ -225,7 +225,7 @@ server.wait_for_termination()'
 await db-1 open bash -c ': </dev/tcp/127.0.0.1/50051 && echo open'
 follow docs/first-cluster.md#reach-a-database docs/first-cluster.md#reach-a-rest-api \
     docs/first-cluster.md#reach-a-grpc-service docs/first-cluster.md#add-a-second-instance README.md#reach-a-database \
-    docs/names.md#give-a-service-a-name docs/names.md#use-your-own-name
+    docs/names.md#give-a-service-a-name docs/names.md#keep-your-existing-urls
 await web-1 welcome runuser -u shop -- curl --silent http://shop-api.p2p.internal/
 await web-1 welcome runuser -u shop -- bash -c 'head -n 1 </dev/tcp/db.orders.p2p.internal/5432'
 

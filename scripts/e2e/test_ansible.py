@@ -138,7 +138,7 @@ def test_an_error_in_the_table_is_named(invalid, cause):
 
 
 def test_a_row_takes_every_documented_field_of_a_service():
-    table = Path(ROOT, "docs/services.md").read_text().partition("| field |")[2].partition("\n\n")[0]
+    table = Path(ROOT, "docs/service-settings.md").read_text().partition("| field |")[2].partition("\n\n")[0]
     documented = {field for line in table.splitlines() for field in re.findall(r"`(\w+)`", line.split("|")[1])}
     assert documented == SERVICE_FIELDS | {"name"}
 

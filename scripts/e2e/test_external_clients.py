@@ -64,6 +64,9 @@ def client(request, tmp_path, stack):
     language = request.param
     source = tmp_path / f"Client.{language}"
     example = re.search(f"```{language}\n(.*?)```", PAGE, re.DOTALL)[1]
+    if language == "go":
+        # Debian's grpc-go predates NewClient. With a dns:/// target, Dial does the same.
+        example = example.replace("grpc.NewClient(", "grpc.Dial(")
     source.write_text({"python": PYTHON, "go": GO, "js": JS}[language] % example)
     new = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN={NAME} -addext subjectAltName=DNS:{NAME}"
     run("sh", "-c", f"{new} -keyout public.key -out public.pem 2>&1", cwd=tmp_path)

@@ -20,7 +20,7 @@ from .support.server import (
     serve_files,
 )
 
-BLOCKS = re.findall(r"^```yaml\n(.*?)^```", Path(ROOT, "docs/deploys.md").read_text(), re.MULTILINE | re.DOTALL)
+BLOCKS = re.findall(r"^```yaml\n(.*?)^```", Path(ROOT, "docs/ci.md").read_text(), re.MULTILINE | re.DOTALL)
 DOCUMENTS = [yaml.safe_load(block) for block in BLOCKS]
 METHOD = "p2p.v1.TokenExchangeService/ExchangeToken"
 RULE = {"issuer": "https://ci.example", "audience": "a", "claims": {"sub": "me"}, "subject": "ci", "policy": True}

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """check_links.py [--installed] PAGE...: checks that each link on a page leads to an existing file and heading, and that files
-named in plain text, such as docs/team.md, exist; with --installed only the links, because a release does not have all files.
+named in plain text, such as docs/tokens.md, exist; with --installed only the links, because a release does not have all files.
 Prints broken links and exits with 1 if there are any."""
 
 import os

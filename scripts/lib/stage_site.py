@@ -14,6 +14,8 @@ from pathlib import Path
 from pages import all_pages
 
 SUMMARY = Path("docs/SUMMARY.md")
+# mdBook makes this page of the summary.
+CONTENTS = Path("toc.html")
 # Releases install the sidebar with the manual, but not the scripts.
 NOT_IN_SIDEBAR = {SUMMARY, Path("scripts/README.md"), Path("scripts/checks/timers.md")}
 IMAGES = {".gif", ".jpg", ".png", ".svg", ".webp"}
@@ -49,6 +51,8 @@ class Book:
 
     def destination(self, path: Path) -> Path:
         """Returns where a path of the repository is in the book."""
+        if path == SUMMARY:
+            return CONTENTS
         if path / "README.md" in self.pages:
             return path / "index.md"
         if path in self.pages:
@@ -65,7 +69,7 @@ class Book:
         self.linked.add(path)
         if is_new and destination.suffix in IMAGES:
             shutil.copyfile(path, self.prepare(destination))
-        elif is_new and destination.suffix == ".html":
+        elif is_new and destination.suffix == ".html" and destination != CONTENTS:
             self.stage_source(path, destination)
         return os.path.relpath(destination, start.parent)
 

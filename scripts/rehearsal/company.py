@@ -94,7 +94,7 @@ class Company:
         self.alarms = Alarms(ledger, self.coordinators, self.monitor)
         ledger.forbid("no rule names the intern", lambda request: request.user == "intern")
         self.report_denied = self.deny_report()
-        outlived = Window("a stream outlives its token by ten minutes (behavior.md)", self.has_outlived_token)
+        outlived = Window("a stream outlives its token by ten minutes (limits-and-timings.md)", self.has_outlived_token)
         ledger.may_fail.append(outlived)
 
     def set_up(self) -> None:

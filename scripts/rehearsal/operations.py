@@ -27,7 +27,7 @@ from harness.host import Host
 from harness.process import expect, wait_for
 from ledger import STREAMS, Request, Window
 
-# team.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
+# tokens.md promises a second for a revocation to reach all nodes; a busy machine gets one more.
 SPREAD = 2
 ENDS_WITH_NODE = "a stream or long poll ends with a node on its way (operating.md)"
 ENDED_BY_DRAIN = "a deploy ends the streams that outlast its drain (deploys.md)"
@@ -473,7 +473,7 @@ def short_outage(company: Company, random: Random) -> None:
 
     start, then = time.monotonic(), company.as_it_is()
     company.ledger.may_fail.append(
-        Window("a certificate expires in an outage (behavior.md)", may_expire, end=start + CERTIFICATE_TTL)
+        Window("a certificate expires in an outage (limits-and-timings.md)", may_expire, end=start + CERTIFICATE_TTL)
     )
     # When the network returns, a relay may connect before TCP repeats its attempt on the direct path.
     detour = Window("the direct path is not back yet", lambda request: company.entry_of(request) == host.name)

@@ -78,8 +78,8 @@ mod tests {
             let ReasonRow { label, code, http, source, retry } = reason.row();
             let source = match source {
                 FaultSource::Caller => "caller",
-                FaultSource::Us => "us",
-                FaultSource::Provider => "provider",
+                FaultSource::Us => "node",
+                FaultSource::Provider => "service",
             };
             let retry = match retry {
                 Retry::No => "no",

@@ -13,7 +13,7 @@ p2p_node_coordinator_addresses: []
 p2p_node_name: "{{ inventory_hostname | lower }}"
 # More flags of `p2pctl init` or `join`, such as [--outbound-only] or [--advertise, 10.0.0.5].
 p2p_node_flags: []
-# The services of the whole fleet, each with its address and the hosts of its servers and clients (docs/replicas.md).
+# The services of the whole fleet, each with its address and the hosts of its servers and clients (deploy/README.md).
 p2p_node_table: []
 # Whether the names in that table go into a block of /etc/hosts.
 p2p_node_etc_hosts: false
