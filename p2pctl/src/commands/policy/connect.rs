@@ -127,7 +127,8 @@ pub(super) fn resolution_notes(
         hosts.iter().map(String::as_str).filter(|host| !is_ip_address(host) && !name.matches(host)).collect();
     for host in &own_names {
         notes.push(format!(
-            "To use the name {host}, add the DNS record `{host}. IN A {ip}`, or the line `{ip} {host}` to /etc/hosts."
+            "To use the name {host}, add the DNS record `{host}. IN A {ip}`, or the line `{ip} {host}` to /etc/hosts. \
+             Only hosts with the name can reach that address, so change a shared record last."
         ));
     }
     if workload.interface.is_none() {
@@ -204,6 +205,7 @@ mod tests {
         for expected in [
             "On web-*, clients connect to db.orders.p2p.internal on any port.",
             "`db.internal. IN A 247.191.218.94`",
+            "change a shared record last",
             r#"extra_hosts: ["db.orders.p2p.internal:247.191.218.94", "db.internal:247.191.218.94"]"#,
         ] {
             assert!(notes.contains(expected), "{notes}");
