@@ -117,7 +117,7 @@ class Run:
     def conditions(self, part=None):
         """Describes the time, machine and versions."""
         at = self.machine
-        where = f"{at['cores']} cores ({at['processor']}), Linux {at['kernel']}, load average {at['load_average']:.1f} at the start"
+        where = f"{at['cores']} cores ({at['processor']})"
         text = f"{at['at'][:10]}, {where}; {', '.join([at['build'], *self.versions.get(part, [])])}."
         if max(at["others"], self.others or 0) > BUSY:
             meanwhile = "" if self.others is None else f", and {self.others:.0%} meanwhile"
