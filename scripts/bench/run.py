@@ -32,7 +32,7 @@ from harness.bench.record import Run, place
 PAGES = {
     "path": os.path.join(ROOT, "docs", "benchmarks.md"),
     "telemetry": os.path.join(ROOT, "docs", "design", "benchmarks.md"),
-    "gossip": os.path.join(ROOT, "docs", "benchmarks.md"),
+    "gossip": os.path.join(ROOT, "docs", "design", "benchmarks.md"),
 }
 PARTS = {"path": (path, path.Results), "telemetry": (telemetry, telemetry.Results), "gossip": (gossip, Answers)}
 EXAMPLES = {"path": [], "telemetry": ["greeter", "bench"], "gossip": []}
