@@ -45,7 +45,7 @@ def test_a_policy_test_makes_the_decision_of_the_listener(pair, database):
     assert "line 3: this test passes, but the real call is denied" in check("db/Connect").stderr
     assert "line 3: no node provides dbb now" in check("dbb/Connect").stderr
     done = check("db/Connect", "listeners: [{service: db, protocol: tcp, listen: 15432, nodes: [entry]}]")
-    assert done.returncode == 2 and "a listener admits only callers that a rule names" in done.stderr
+    assert done.returncode == 2 and "a listener allows only callers that a rule names" in done.stderr
 
 
 def test_a_forgotten_host_is_not_expected_to_get_the_policy(pair):

@@ -1,4 +1,4 @@
-//! Tells a refused caller of a user service what would admit it. Nothing here decides about a call.
+//! Tells a refused caller of a user service what would allow it. Nothing here decides about a call.
 //!
 //! No advice adds a node, user or bridge to an existing workload, because those callers would get all its other grants.
 
@@ -7,7 +7,7 @@ use p2p_config::{Listener, policy::unused_workload_name};
 use p2p_policy::{Decision, InterfaceGlob, Policy, Requester};
 use p2p_types::{NodeId, Principal};
 
-/// The advice in the error of a caller whom `decision` denies. `None` if this node knows no command that would admit it.
+/// The advice in the error of a caller whom `decision` denies. `None` if this node knows no command that would allow it.
 pub(super) fn for_denied_call(
     caller: &Caller,
     requester: &Requester<'_>,
@@ -52,7 +52,7 @@ pub(super) fn for_denied_call(
                 return None;
             }
             let command = command_to_allow_credentials(caller, policy, path)?;
-            Some(format!("`{command}` would admit it"))
+            Some(format!("`{command}` would allow it"))
         }
     }
 }
@@ -151,7 +151,7 @@ pub(super) fn for_bridge(
                 listener.namespace.as_ref().map(|namespace| format!("{namespace}.")).unwrap_or_default();
             let service = listener.service.as_ref().map_or("SERVICE", |service| service.as_str());
             format!(
-                "if only one project uses it, an admin can admit it with `p2pctl policy allow {namespace}{service} --workload \
+                "if only one project uses it, an admin can allow it with `p2pctl policy allow {namespace}{service} --workload \
                  {workload} --interface {bridge} --nodes {node}`"
             )
         }

@@ -433,7 +433,7 @@ impl Decision {
     /// The deciding rule, in words.
     pub fn reason(&self, requester: &Requester<'_>) -> String {
         if self.is_refused_by_listener {
-            return "for TCP and HTTP services, a listener admits only callers that a rule names".to_owned();
+            return "for TCP and HTTP services, a listener allows only callers that a rule names".to_owned();
         }
         let is_token = matches!(requester.principal, Principal::Token(_));
         if is_token && !requester.in_scope && !self.allowed {
@@ -505,9 +505,9 @@ impl Decision {
             }
             (OwnRule::None, Verdict::Allowed(_) | Verdict::NeedsRule) => String::new(),
             (OwnRule::None, _) if self.allowed && self.audited => {
-                ", so any caller with credentials is admitted".to_owned()
+                ", so any caller with credentials is allowed".to_owned()
             }
-            (OwnRule::None, _) if self.allowed => ", and the default admits it".to_owned(),
+            (OwnRule::None, _) if self.allowed => ", and the default allows it".to_owned(),
             (OwnRule::None, _) if self.audited && requester.workload.is_some() => {
                 ", and without a policy its user has no credentials".to_owned()
             }

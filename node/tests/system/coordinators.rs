@@ -51,7 +51,7 @@ async fn a_second_coordinator_joins_and_both_enrol_workers() {
     let refused = second.join_token(for_a_coordinator()).await.expect_err("refused");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(
-        refused.message().contains("c2 cannot admit coordinators: this is coordinator c2's own CA"),
+        refused.message().contains("c2 cannot add coordinators: this is coordinator c2's own CA"),
         "{refused}"
     );
 

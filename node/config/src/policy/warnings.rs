@@ -268,7 +268,7 @@ impl Inventory {
     fn missing_rule_warning(&self, service: &str) -> Option<String> {
         let protocol = self.services.get(service)?.raw_protocol()?.as_str();
         Some(format!(
-            "this test passes, but the real call is denied: {service} speaks {protocol}, so a listener admits only the \
+            "this test passes, but the real call is denied: {service} speaks {protocol}, so a listener allows only the \
              workloads that a rule names"
         ))
     }

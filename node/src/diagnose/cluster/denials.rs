@@ -72,7 +72,7 @@ fn denied_workload(row: &StatsRow, policy: &Policy) -> Option<Finding> {
     }
     Some(FindingKind::WorkloadDenied.of_service(
         &row.service,
-        format!("it denies workload:{workload}: {} calls in the last minute, and none was admitted", row.denied),
+        format!("it denies workload:{workload}: {} calls in the last minute, and none was allowed", row.denied),
         "the access rules in force may lock out a program that needs it",
         format!(
             "if the workload is locked out on purpose, stop its calls; otherwise `p2pctl policy allow {} --workload {workload}`",

@@ -344,7 +344,7 @@ pub fn of_dropped_data(
     let finding = FindingKind::ListenerDropsData.finding(
         node,
         format!("its listener {listen} for {service} has dropped the data of clients that wrote and closed at once ({count} so far)"),
-        "a closed socket has no Unix user that the policy could admit, and its client sees no error",
+        "a closed socket has no Unix user that the policy could allow, and its client sees no error",
         fix,
     );
     Finding { service: service.to_owned(), ..finding }

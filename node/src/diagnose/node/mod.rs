@@ -317,7 +317,7 @@ fn too_old((node, release): (NodeId, String)) -> Finding {
     let general = finding(
         "version_too_old",
         format!("it runs release {release:?}, and nodes of releases after {OLDEST_MEMBER} refuse it"),
-        "it hears of no revocations, so it still admits revoked admins and tokens",
+        "it hears of no revocations, so it still accepts revoked admins and tokens",
         format!("upgrade it to {OLDEST_MEMBER} first; see docs/upgrading.md#upgrade-from-an-older-release"),
     );
     Finding { subject: node.to_string(), ..general }

@@ -60,7 +60,7 @@ pub(super) fn foreign_page<B>(listener: &Listener, request: &Request<B>) -> Stri
             .to_owned();
     }
     format!(
-        "a web page that does not name its origin has caused this request; * admits every site, so only if the server protects \
+        "a web page that does not name its origin has caused this request; * allows every site, so only if the server protects \
          itself, {}",
         allow("*")
     )

@@ -269,7 +269,7 @@ fn describe_eviction(node: &str, receipt: &EvictResponse, elapsed: Duration) -> 
     text += &unconfirmed(&receipt.missing);
     if !receipt.banned_with.is_empty() {
         text.push_str(&format!(
-            "also banned, because it vouched for them: {}; stop their nodes now, since one that has missed the eviction still admits \
+            "also banned, because it vouched for them: {}; stop their nodes now, since one that has missed the eviction still accepts \
              the evicted host. Then move their certificates away and join them again (`join-token create --replace`)\n",
             receipt.banned_with.join(", ")
         ));
@@ -325,7 +325,7 @@ mod tests {
             describe_eviction("w3", &some, Duration::from_secs(5)),
             "evicted w3 (already evicted): enforced on 1 of 2 nodes in 5.0 s, 1 connection closed\n\
              not confirmed by w1; they learn of it by gossip\n\
-             also banned, because it vouched for them: w4, w5; stop their nodes now, since one that has missed the eviction still admits \
+             also banned, because it vouched for them: w4, w5; stop their nodes now, since one that has missed the eviction still accepts \
              the evicted host. Then move their certificates away and join them again (`join-token create --replace`)\n\
              if w3 has the key of the root, certificates that it issues are trusted until you run `p2pctl ca rotate`\n"
         );

@@ -118,7 +118,7 @@ impl Enrolment {
         let ca = self.authority.ca(now).map_err(|error| self.not_an_issuer(&error))?;
         if new.role == Role::Coordinator {
             ca.check_cas_below().map_err(|message| {
-                Fault::new(Reason::Precondition, format!("{own} cannot admit coordinators: {message}"))
+                Fault::new(Reason::Precondition, format!("{own} cannot add coordinators: {message}"))
             })?;
         }
         new.fill_in_defaults();

@@ -49,7 +49,7 @@ impl Explainer {
             let on_socket = self.auth.decide(&requester, path.as_str());
             if on_socket.is_ok_and(|decision| decision.allowed) {
                 response.reason +=
-                    "; but this node admits the user on its socket, as for `p2pctl services connect`";
+                    "; but this node allows the user on its socket, as for `p2pctl services connect`";
             }
         }
         Ok(response)

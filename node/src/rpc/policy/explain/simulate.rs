@@ -70,7 +70,7 @@ impl Explainer {
                 return explained;
             }
             explained.allowed = true;
-            explained.reason = "no policy rule lists the caller, but a provider admits it".to_owned();
+            explained.reason = "no policy rule lists the caller, but a provider allows it".to_owned();
         }
         add_refusals(&mut explained, &refusals, providers.len());
         explained

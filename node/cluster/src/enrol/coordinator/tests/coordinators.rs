@@ -87,10 +87,7 @@ async fn only_the_holder_of_a_root_takes_in_coordinators_and_the_others_enrol_wo
     std::fs::write(at("ca_key.pem"), ca_key.serialize_pem()).unwrap();
     let fault = rig.enrolment.create(for_a_coordinator()).await.unwrap_err();
     assert_eq!(fault.reason, Reason::Precondition);
-    assert!(
-        fault.message.contains("c cannot admit coordinators: this is coordinator new's own CA"),
-        "{fault}"
-    );
+    assert!(fault.message.contains("c cannot add coordinators: this is coordinator new's own CA"), "{fault}");
 
     let token = rig.token(plain()).await;
     let trust = rig.enrolment.identity.current().trust();
