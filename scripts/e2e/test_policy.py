@@ -48,6 +48,11 @@ def test_a_policy_test_makes_the_decision_of_the_listener(pair, database):
     assert done.returncode == 2 and "a listener allows only callers that a rule names" in done.stderr
 
 
+def test_a_grant_says_once_that_its_service_is_missing(pair):
+    done = pair.cluster.attempt("policy", "allow", "later", "--caller=dana", "--providers=provider")
+    assert done.returncode == 0 and done.stderr.count("no node provides later now") == 1, done.stderr
+
+
 def test_a_forgotten_host_is_not_expected_to_get_the_policy(pair):
     pair.provider.stop(signal.SIGKILL)
     wait_for(lambda: pair.entry.states()["provider"] == "down", "the host is down")

@@ -40,7 +40,11 @@ pub(super) async fn add_new(
         if !is_about_absence(message) {
             warnings.push(finding);
         } else if is_edited_line(draft.original(), document, line) {
-            draft.notes.push(format!("Note: {message}."));
+            // An edit can name one service on several lines, as in `access` and `providers`.
+            let note = format!("Note: {message}.");
+            if !draft.notes.contains(&note) {
+                draft.notes.push(note);
+            }
         }
     }
     // The previous policy is checked only if necessary, because the request counts against a script's rate limit.
