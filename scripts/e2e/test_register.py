@@ -163,3 +163,15 @@ def test_an_https_health_url_is_verified_also_after_a_rollback(pair, register, s
     pair.awaits("db", "not_serving")
     Role.status = 200
     pair.awaits("db", "serving")
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+def test_the_hints_name_only_the_usual_ways_to_connect(pair, stack, protocol):
+    server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    upstream = f"{protocol}://127.0.0.1:{server.getsockname()[1]}"
+    command = [*pair.cluster.as_admin(pair.provider.address), "services", "register", "app", "--health=tcp"]
+    done = subprocess.run([*command, f"--upstream={upstream}", f"--protocol={protocol}"], text=True, **PIPES)
+    assert done.stderr.splitlines()[-2:] == [
+        "Reach it without a node: p2pctl services connect app --listen ADDRESS",
+        "Next, as an admin: p2pctl policy allow app --workload NAME --user USER --nodes NODES --by-name",
+    ]

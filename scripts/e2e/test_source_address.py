@@ -34,7 +34,7 @@ def offer(programs, hosts):
 
     def register_and_allow(name, flags, port):
         registered = server.attempt(f"p2pctl services register {name} {flags}")
-        assert f"The server sees all clients as {server.address}." in registered.stderr
+        assert f"Unless it is in a container, the server sees all clients as {server.address}." in registered.stderr
         server.run(f"p2pctl policy allow {name} --workload shop --user shop --nodes web-1 --listen {port}")
 
     return server, client, register_and_allow

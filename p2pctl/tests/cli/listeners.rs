@@ -197,7 +197,7 @@ fn register_mentions_its_source_and_the_other_loopback_address() {
     let mut node = Node::new(60);
     node.start(&[]);
     let register = format!("services register db --upstream tcp://127.0.0.1:{}", reserve_port());
-    expect(&node, &register, 0, "The server sees all clients as 127.0.0.1");
+    expect(&node, &register, 0, "Unless it is in a container, the server sees all clients as 127.0.0.1");
     expect(&node, &register, 0, "if it listens only on [::1], write localhost");
     expect(&node, &format!("{register} --source-address 127.0.0.6"), 0, "sees all clients as 127.0.0.6");
 }

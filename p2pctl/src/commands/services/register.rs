@@ -343,7 +343,8 @@ fn notices(args: &RegisterArgs, response: &RegisterServiceResponse) -> Vec<Strin
     }
     if let Some(source) = source_address(args, response) {
         let trust = if source.is_loopback() { ", and may trust them as local" } else { "" };
-        notices.push(format!("The server sees all clients as {source}{trust}."));
+        // Docker's proxy opens a second connection, from the gateway of the container's bridge.
+        notices.push(format!("Unless it is in a container, the server sees all clients as {source}{trust}."));
         if args.upstream.database == Some(Database::Postgres) && !source.is_loopback() {
             notices.push(PG_HBA_ADVICE.to_owned());
         }
@@ -540,10 +541,7 @@ fn usage_hint(service: &ServiceInfo, instance: &str, methods: &[MethodInfo]) -> 
             return format!("Registered, but {state}: {}{advice}", registered.problem);
         }
     }
-    if service.protocol == Protocol::Http.as_str() {
-        return format!("A listener for all services reaches it as http://{}.localhost:PORT/", service.name);
-    }
-    if service.upstreams.iter().any(|upstream| upstream.url.starts_with("tcp:")) {
+    if service.protocol == Protocol::Http.as_str() || service.protocol == Protocol::Tcp.as_str() {
         return format!("Reach it without a node: p2pctl services connect {} --listen ADDRESS", service.name);
     }
     let mut own_methods = methods
