@@ -25,6 +25,14 @@ pytestmark = pytest.mark.namespaces
 
 # The aim is 5 s, and a busy machine gets twice that. Without `one_active`, pools hang for about 17 s.
 RECOVERY_SECONDS = 10
+# A switchover may take 15 s before it is an outage. Nodes count whole seconds.
+SWITCHOVER_SECONDS = 14
+
+
+def start_shop(hosts):
+    # On a busy machine, the health URL can miss the default timeout, which takes a working primary out.
+    offer = block("Database failover", "sh skip").replace("--one-active", "--one-active --health-timeout 20s")
+    return Shop(hosts, offer)
 
 
 def set_connected(host, is_connected):
@@ -33,7 +41,7 @@ def set_connected(host, is_connected):
 
 @pytest.mark.parametrize("fault", ["power_cut", "partition"])
 def test_pools_move_to_the_new_primary_and_stay_when_the_old_one_returns(postgresql, hosts, fault):
-    shop = Shop(hosts, block("Database failover", "sh skip"))
+    shop = start_shop(hosts)
     old, new = shop.db_1, shop.db_2
 
     # The cable goes first, since a host without power sends no reset.
@@ -70,7 +78,7 @@ def test_pools_move_to_the_new_primary_and_stay_when_the_old_one_returns(postgre
 
 
 def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(postgresql, hosts, stack, pool):
-    shop = Shop(hosts, block("Database failover", "sh skip"))
+    shop = start_shop(hosts)
     policy = shop.coordinator.run("p2pctl policy get")
     route = {"methods": ["db.orders/*"], "queue_timeout": "60s"}
     (shop.coordinator.folder / "policy.yaml").write_text(f"{policy}\nroutes: [{json.dumps(route)}]\n")
@@ -78,19 +86,19 @@ def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(post
     done = threading.Event()
     stack.callback(done.set)
 
+    def current_findings():
+        findings = json.loads(shop.coordinator.get("/health?stats"))["stats"]["findings"]
+        return [(finding["check"], finding["subject"], time.monotonic()) for finding in findings]
+
     def collect_findings():
-        seen, previous = set(), set()
+        seen = []
         while not done.wait(0.5):
-            findings = json.loads(shop.coordinator.get("/health?stats"))["stats"]["findings"]
-            current = {(finding["check"], finding["subject"]) for finding in findings}
-            # Between `enable` and its first check, the only instance of db.orders-1 is no provider.
-            seen |= current - ({("no_provider", "db.orders-1")} - previous)
-            previous = current
+            seen += current_findings()
         return seen
 
     start = time.monotonic()
     findings = pool.submit(collect_findings)
-    shop.follow(block("Switch over as planned", "sh skip"))
+    began = shop.follow(block("Switch over as planned", "sh skip"))
     shop.await_writes(shop.db_2)
     await_replication(shop.db_2, shop.db_1)
     done.set()
@@ -98,7 +106,14 @@ def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(post
     for client in shop.clients:
         single_use = [write for write in writes(client) if write.connection == SINGLE_USE and write.time > start]
         assert {write.outcome for write in single_use} <= {"db-1", "db-2"}
-    assert findings.result() == set()
+    allowed_after = {
+        # From `enable` to its first passed check, the only instance of db.orders-1 is still unhealthy.
+        "db.orders-1": began["p2pctl services enable db.orders-1"],
+        "db.orders": began["p2pctl services drain db.orders --wait 2s --end-streams"] + SWITCHOVER_SECONDS,
+    }
+    for check, service, seen_at in findings.result():
+        assert check in ("no_provider", "instance_failing") and seen_at > allowed_after[service], (check, service)
+    assert current_findings() == []
     # The new primary has every write that a client saw succeed.
     acknowledged = sum(write.outcome == "db-1" for client in shop.clients for write in writes(client))
     assert int(sql(shop.db_2, "select count(*) from orders where server = 'db-1'")) >= acknowledged

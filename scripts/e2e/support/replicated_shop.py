@@ -115,15 +115,19 @@ class Shop:
         start_postgresql(host)
         start_health_url(host)
 
-    def follow(self, commands: str) -> None:
+    def follow(self, commands: str) -> dict[str, float]:
+        """Returns the time at which each command began."""
         places = {
             "a coordinator": [self.coordinator],
             "db-1": [self.db_1],
             "db-2": [self.db_2],
             "db-1 and db-2": [self.db_1, self.db_2],
         }
+        began = {}
         for host, line in guides.steps(commands, places):
+            began[line] = time.monotonic()
             execute(host, line)
+        return began
 
     def await_writes(self, server: Host) -> None:
         now = time.monotonic()
