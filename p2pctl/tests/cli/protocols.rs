@@ -42,7 +42,7 @@ fn a_registered_http_service_is_listed_and_has_every_verb() {
     let register = format!("services register shop-api --upstream http://{address}");
     assert_prints(&run(&register), false, "--protocol http");
     assert_prints(&run(&format!("{register} --protocol http")), true, "only a last resort");
-    assert_prints(&run(&format!("{register} --protocol http --health tcp")), true, "shop-api.localhost");
+    assert_prints(&run(&format!("{register} --protocol http --health tcp")), true, "connect shop-api");
     assert_prints(&run("services list -o yaml"), true, "protocol: http");
     for verb in ["GET", "PROPFIND", "M-SEARCH"] {
         assert_prints(&run(&format!("rpc explain shop-api/{verb}")), true, "callers that a rule names");
