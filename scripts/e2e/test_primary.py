@@ -86,19 +86,19 @@ def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(post
     done = threading.Event()
     stack.callback(done.set)
 
-    def current_findings():
-        findings = json.loads(shop.coordinator.get("/health?stats"))["stats"]["findings"]
-        return [(finding["check"], finding["subject"], time.monotonic()) for finding in findings]
-
     def collect_findings():
         seen = []
         while not done.wait(0.5):
-            seen += current_findings()
+            asked_at = time.monotonic()
+            findings = json.loads(shop.coordinator.get("/health?stats"))["stats"]["findings"]
+            answered_at = time.monotonic()
+            seen += [((finding["check"], finding["subject"]), asked_at, answered_at) for finding in findings]
         return seen
 
     start = time.monotonic()
     findings = pool.submit(collect_findings)
     began = shop.follow(block("Switch over as planned", "sh skip"))
+    ended = time.monotonic()
     shop.await_writes(shop.db_2)
     await_replication(shop.db_2, shop.db_1)
     done.set()
@@ -106,14 +106,21 @@ def test_a_planned_switchover_fails_no_new_connection_and_raises_no_finding(post
     for client in shop.clients:
         single_use = [write for write in writes(client) if write.connection == SINGLE_USE and write.time > start]
         assert {write.outcome for write in single_use} <= {"db-1", "db-2"}
-    allowed_after = {
-        # From `enable` to its first passed check, the only instance of db.orders-1 is still unhealthy.
-        "db.orders-1": began["p2pctl services enable db.orders-1"],
-        "db.orders": began["p2pctl services drain db.orders --wait 2s --end-streams"] + SWITCHOVER_SECONDS,
+    drained = began["p2pctl services drain db.orders --wait 2s --end-streams"]
+    resumed = await_writes(shop.coordinator, shop.db_2, since=start)
+    # Empty, unless the machine is so slow that the switchover is an outage.
+    outage = drained + SWITCHOVER_SECONDS, resumed
+    # From `enable` to its first passed check, the only instance of db.orders-1 is still unhealthy.
+    enabling = began["p2pctl services enable db.orders-1"], ended
+    windows = {
+        ("no_provider", "db.orders"): outage,
+        ("no_provider", "db.orders-1"): enabling,
+        ("instance_failing", "db.orders-1"): enabling,
     }
-    for check, service, seen_at in findings.result():
-        assert check in ("no_provider", "instance_failing") and seen_at > allowed_after[service], (check, service)
-    assert current_findings() == []
+    for finding, asked_at, answered_at in findings.result():
+        assert finding in windows
+        opens, closes = windows[finding]
+        assert opens < closes and opens < answered_at and asked_at < closes, finding
     # The new primary has every write that a client saw succeed.
     acknowledged = sum(write.outcome == "db-1" for client in shop.clients for write in writes(client))
     assert int(sql(shop.db_2, "select count(*) from orders where server = 'db-1'")) >= acknowledged
