@@ -38,6 +38,7 @@ pub mod gateway;
 #[doc(hidden)]
 pub mod host;
 mod local_node;
+mod routes;
 mod rpc;
 #[doc(hidden)]
 pub mod server;

@@ -158,7 +158,7 @@ impl Gateway {
             },
             Endpoint::ClusterNodes => {
                 let query = nodes::Query::parse(request.uri().query().unwrap_or_default())?;
-                let list = query.page(cluster::members(&self.local.gossip, &self.generic.registry));
+                let list = query.page(cluster::members(&self.local.gossip, &self.generic.registry).await);
                 compressible_response(request.headers(), JSON, list.to_string()).await
             }
             Endpoint::ClusterEvents => {

@@ -4,7 +4,7 @@
 //! disk, so that a host is still missed after a restart of this node; `absent` lists those that the view lacks.
 
 use super::{audit_target, caller, events, evict};
-use crate::{diagnose::cluster as findings, local_node::LocalNode};
+use crate::{diagnose::cluster as findings, local_node::LocalNode, routes};
 use p2p_auth::Auth;
 use p2p_cluster::{enrol::Enrolment, gossip::Gossip};
 use p2p_gossip::engine::{
@@ -41,14 +41,16 @@ impl ClusterService for Cluster {
         &self,
         _request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        Ok(Response::new(ListNodesResponse { nodes: members(&self.local.gossip, &self.registry) }))
+        Ok(Response::new(ListNodesResponse { nodes: members(&self.local.gossip, &self.registry).await }))
     }
 
     async fn get_status(
         &self,
         _request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        Ok(Response::new(status(&self.local, &self.auth)))
+        let status = status(&self.local, &self.auth);
+        routes::await_current(&self.registry, &self.local.gossip.view()).await;
+        Ok(Response::new(status))
     }
 
     async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyResponse>, Status> {
@@ -84,12 +86,13 @@ pub(crate) fn nodes(view: &View) -> Vec<NodeInfo> {
 }
 
 /// [`nodes`], with the relays through which this node reaches them, and with the [`missing`] ones.
-pub(crate) fn members(gossip: &Gossip, registry: &Registry) -> Vec<NodeInfo> {
+pub(crate) async fn members(gossip: &Gossip, registry: &Registry) -> Vec<NodeInfo> {
     let mut members =
         gossip.expected_members().with(|expected, view| listed(gossip, expected, view, |_| true));
     for member in &mut members {
         mark_excluded(member, registry);
     }
+    routes::await_current(registry, &gossip.view()).await;
     members
 }
 

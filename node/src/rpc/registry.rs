@@ -12,7 +12,7 @@ use super::{
     root_coordinator_only,
     services::{self, DeployLeases, UserServices},
 };
-use crate::{local_node::LocalNode, server::stack::namespace};
+use crate::{local_node::LocalNode, routes, server::stack::namespace};
 use p2p_auth::{Access, Auth, Caller};
 use p2p_config::RunningConfig;
 use p2p_proto::v1::{
@@ -92,7 +92,9 @@ impl RegistryService for Methods {
         &self,
         _request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        Ok(Response::new(ListServicesResponse { services: self.services.list() }))
+        let services = self.services.list();
+        routes::await_current(&self.registry, &self.local.gossip.view()).await;
+        Ok(Response::new(ListServicesResponse { services }))
     }
 
     async fn register_service(
