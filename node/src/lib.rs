@@ -38,7 +38,7 @@ pub mod gateway;
 #[doc(hidden)]
 pub mod host;
 mod local_node;
-mod routes;
+mod routing;
 mod rpc;
 #[doc(hidden)]
 pub mod server;

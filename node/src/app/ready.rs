@@ -1,6 +1,6 @@
 //! What a starting node waits for, so that its first call works. Each wait is bounded: a node without peers must serve, too.
 
-use crate::routes;
+use crate::routing;
 use p2p_cluster::{
     gossip::Gossip,
     policy::{PolicyStore, PolicyWait},
@@ -54,7 +54,7 @@ fn expects_no_member(gossip: &Gossip, registry: &Registry, wait: PolicyWait) -> 
 
 /// Whether gossip knows the members, and the registry has followed its latest view.
 fn has_routes(gossip: &Gossip, registry: &Registry) -> bool {
-    gossip.knows_members() && routes::are_current(registry, &gossip.view())
+    gossip.knows_members() && routing::is_current(registry, &gossip.view())
 }
 
 /// Whether the enforced policy is at least as new as the version that gossip stores, and as every version that a member

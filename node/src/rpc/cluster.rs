@@ -4,7 +4,7 @@
 //! disk, so that a host is still missed after a restart of this node; `absent` lists those that the view lacks.
 
 use super::{audit_target, caller, events, evict};
-use crate::{diagnose::cluster as findings, local_node::LocalNode, routes};
+use crate::{diagnose::cluster as findings, local_node::LocalNode, routing};
 use p2p_auth::Auth;
 use p2p_cluster::{enrol::Enrolment, gossip::Gossip};
 use p2p_gossip::engine::{
@@ -49,7 +49,7 @@ impl ClusterService for Cluster {
         _request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
         let status = status(&self.local, &self.auth);
-        routes::await_current(&self.registry, &self.local.gossip.view()).await;
+        routing::await_current(&self.registry, &self.local.gossip.view()).await;
         Ok(Response::new(status))
     }
 
@@ -92,7 +92,7 @@ pub(crate) async fn members(gossip: &Gossip, registry: &Registry) -> Vec<NodeInf
     for member in &mut members {
         mark_excluded(member, registry);
     }
-    routes::await_current(registry, &gossip.view()).await;
+    routing::await_current(registry, &gossip.view()).await;
     members
 }
 

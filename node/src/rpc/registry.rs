@@ -12,7 +12,7 @@ use super::{
     root_coordinator_only,
     services::{self, DeployLeases, UserServices},
 };
-use crate::{local_node::LocalNode, routes, server::stack::namespace};
+use crate::{local_node::LocalNode, routing, server::stack::namespace};
 use p2p_auth::{Access, Auth, Caller};
 use p2p_config::RunningConfig;
 use p2p_proto::v1::{
@@ -93,7 +93,7 @@ impl RegistryService for Methods {
         _request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
         let services = self.services.list();
-        routes::await_current(&self.registry, &self.local.gossip.view()).await;
+        routing::await_current(&self.registry, &self.local.gossip.view()).await;
         Ok(Response::new(ListServicesResponse { services }))
     }
 

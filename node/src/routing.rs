@@ -1,4 +1,4 @@
-//! The lag of routing: the registry follows gossip's view of the cluster in a task of its own.
+//! Whether routing is up to date. The registry follows gossip's view of the cluster in a task of its own, so it can lag behind.
 
 use p2p_gossip::engine::View;
 use p2p_proxy::registry::Registry;
@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::timeout};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the registry has followed the latest `view`.
-pub(crate) fn are_current(registry: &Registry, view: &watch::Receiver<Arc<View>>) -> bool {
+pub(crate) fn is_current(registry: &Registry, view: &watch::Receiver<Arc<View>>) -> bool {
     let latest = view.borrow().clone();
     Arc::ptr_eq(&registry.cluster(), &latest)
 }
@@ -18,9 +18,9 @@ pub(crate) fn are_current(registry: &Registry, view: &watch::Receiver<Arc<View>>
 /// reader may act on it at once, as by calling a member that has just appeared.
 pub(crate) async fn await_current(registry: &Registry, view: &watch::Receiver<Arc<View>>) {
     let mut updates = registry.updates();
-    // Not `wait_for`: it holds the channel's lock, for which an update waits with the lock that `are_current` needs.
+    // Not `wait_for`: it holds the channel's lock, for which an update waits with the lock that `is_current` needs.
     let catch_up = async {
-        while !are_current(registry, view) {
+        while !is_current(registry, view) {
             updates.changed().await.ok();
         }
     };
