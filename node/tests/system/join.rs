@@ -19,6 +19,17 @@ struct Process {
     log: PathBuf,
 }
 
+impl Process {
+    /// Waits until its log contains `text`.
+    async fn logs(&self, text: &str) {
+        eventually(text, async || {
+            let log = std::fs::read_to_string(&self.log).expect("a log");
+            if log.contains(text) { Ok(()) } else { Err(log) }
+        })
+        .await;
+    }
+}
+
 impl Drop for Process {
     fn drop(&mut self) {
         self.child.kill().expect("a process of ours");
@@ -249,12 +260,7 @@ async fn a_worker_with_one_yaml_and_one_token_joins_and_needs_the_token_no_more(
 
     // A token that is still configured is not even read.
     let worker = start(host.path(), &["--join", "@token"]);
-    eventually("a line about the token", async || {
-        let log = std::fs::read_to_string(&worker.log).expect("a log");
-        let ignored = log.contains("this node has a certificate; the join token is not used");
-        if ignored { Ok(()) } else { Err(log) }
-    })
-    .await;
+    worker.logs("this node has a certificate; the join token is not used").await;
     let logs = cluster.log() + &std::fs::read_to_string(&worker.log).expect("a log");
     let secret = token.strip_prefix("p2pjoin1.").expect("a token");
     assert!(!logs.contains(secret) && !logs.contains("p2pjoin1."), "the token is in a log");
@@ -379,8 +385,7 @@ async fn a_worker_that_was_off_for_longer_than_its_certificate_comes_back_withou
     .await;
     let worker = start(host.path(), &[]);
     cluster.sees_start_after("w-1", epoch).await;
-    let log = std::fs::read_to_string(&worker.log).expect("a log");
-    assert!(log.contains("recovered; a new certificate and key are written"), "{log}");
+    worker.logs("recovered; a new certificate and key are written").await;
     assert_eq!(cluster.metric("recovered").await, 1);
     assert_eq!(
         certificate_files(host.path()),

@@ -1,6 +1,6 @@
 //! The notifications that a service manager gets from a node (sd_notify(3)).
 
-use crate::support::{Binary, Certificates, TIMEOUT, TestNode};
+use crate::support::{Binary, Certificates, TIMEOUT, TestNode, eventually};
 use rustix::{
     net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg},
     process::Signal,
@@ -140,7 +140,11 @@ async fn the_next_process_serves_the_stored_sockets_and_logs_with_priorities() {
     hears(&manager, &["FDSTOREREMOVE=1", &format!("FDNAME={tcp_name}")]).await;
     TcpStream::connect(&listener).await.expect_err("it is no longer configured");
 
-    let log = std::fs::read_to_string(journal).unwrap();
-    assert!(log.lines().any(|line| line.starts_with("<4>") && line.contains("misspelt")), "{log}");
+    eventually("a warning with its priority", async || {
+        let log = std::fs::read_to_string(&journal).unwrap();
+        let is_logged = log.lines().any(|line| line.starts_with("<4>") && line.contains("misspelt"));
+        if is_logged { Ok(()) } else { Err(log) }
+    })
+    .await;
     assert!(!node.log().contains("<4>"), "only the journal gets priorities");
 }

@@ -260,7 +260,6 @@ fn workloads_whose_patterns_cross_may_not_share_a_user() {
 fn the_log_names_the_author_of_a_policy_change() {
     let host = Host::coordinator();
     host.works(&host.as_admin("policy default allow"));
-    let log = fs::read_to_string(host.path().join("log")).expect("read");
-    let line = log.lines().find(|line| line.contains("policy in force")).expect("logged");
+    let line = host.logs("policy in force");
     assert!(line.contains("version") && line.contains("spiffe://shop/admin/admin"), "{line}");
 }

@@ -192,7 +192,7 @@ async fn idle_time_between_requests_is_not_a_slow_head() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_certificate_must_be_of_this_ca_this_cluster_and_this_time() {
-    let (certificates, node, observer) = start().await;
+    let (certificates, mut node, observer) = start().await;
     let day = Validity::days(UnixTime::now(), 1).expect("a day");
     let other_ca = Certificates::new(&[]).ca();
     certificates.issue_by(&other_ca, "other_ca", "spiffe://test/admin/admin", day);
@@ -207,13 +207,12 @@ async fn a_client_certificate_must_be_of_this_ca_this_cluster_and_this_time() {
         assert!(response.is_err(), "{name}: {response:?}");
         observer.awaits_sample(&refused("handshake"), count).await;
     }
-    let log = node.log();
     for sentence in [
         "issued by another CA",
         "spiffe://elsewhere/worker/v1 belongs to cluster elsewhere, not to cluster test",
         "expired on 20",
     ] {
-        assert!(log.contains(sentence), "{sentence:?} is missing from:\n{log}");
+        node.logs(sentence).await;
     }
 }
 

@@ -267,7 +267,7 @@ impl TestNode {
         log[skipped..].lines().find(|line| line.contains(text)).expect("it contains the text").to_owned()
     }
 
-    /// The log so far.
+    /// The log so far, which lags behind a running node. To expect a line, use [`Self::logs`].
     pub fn log(&self) -> String {
         self.log.borrow().clone()
     }
@@ -301,12 +301,9 @@ impl TestNode {
         }
     }
 
-    /// Waits until the process has ended.
+    /// Waits until the process has ended, and its log is complete.
     pub async fn ends(&mut self) -> ExitStatus {
-        let ended = tokio::time::timeout(TIMEOUT, self.child.wait()).await;
-        ended
-            .unwrap_or_else(|_| panic!("{} does not end:\n{}", self.config.name, self.log()))
-            .expect("waited")
+        exit_status(&self.config.name, &mut self.child, &mut self.log).await
     }
 }
 
@@ -369,12 +366,21 @@ async fn keep(stderr: impl AsyncRead + Unpin, log: watch::Sender<String>) {
     }
 }
 
-async fn outcome(mut child: Child, mut log: watch::Receiver<String>) -> Outcome {
-    let Ok(status) = tokio::time::timeout(TIMEOUT, child.wait()).await else {
-        panic!("the node does not end by itself:\n{}", *log.borrow());
+/// Waits for the end of the process and of its log, whose last lines may still be in the pipe when the process exits.
+async fn exit_status(name: &str, child: &mut Child, log: &mut watch::Receiver<String>) -> ExitStatus {
+    let ending = async {
+        // The reader drops its sender at the end of the log.
+        while log.changed().await.is_ok() {}
+        child.wait().await.expect("waited")
     };
-    // The reader drops its sender at the end of the log.
-    while log.changed().await.is_ok() {}
+    let Ok(status) = tokio::time::timeout(TIMEOUT, ending).await else {
+        panic!("{name} does not end:\n{}", *log.borrow());
+    };
+    status
+}
+
+async fn outcome(mut child: Child, mut log: watch::Receiver<String>) -> Outcome {
+    let status = exit_status("the node", &mut child, &mut log).await;
     let log = log.borrow().clone();
-    Outcome { code: status.expect("waited").code(), log }
+    Outcome { code: status.code(), log }
 }

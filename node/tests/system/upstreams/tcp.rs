@@ -173,11 +173,7 @@ async fn idle_connections_stay_until_a_rule_or_a_lost_node_resets_them() {
     apply(&path.admin, &format!("default: allow\n{}", policy("admin").lines().next().unwrap())).await;
     assert_eq!(greeting(path.listener).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
     path.entry.logs("allows only callers that a rule names").await;
-    assert!(
-        path.entry.log().contains("p2pctl policy allow db.orders --workload app"),
-        "{}",
-        path.entry.log()
-    );
+    path.entry.logs("p2pctl policy allow db.orders --workload app").await;
 
     apply(&path.admin, &policy("authenticated")).await;
     let (mut client, mut accepted) = connect(path.listener, &server).await;

@@ -141,6 +141,19 @@ impl Host {
         }
     }
 
+    /// Waits until the host's node has logged a line with `text`, and returns the line.
+    pub fn logs(&self, text: &str) -> String {
+        let since = Instant::now();
+        loop {
+            let log = fs::read_to_string(self.path().join("log")).expect("a log");
+            if let Some(line) = log.lines().find(|line| line.contains(text)) {
+                return line.to_owned();
+            }
+            assert!(since.elapsed() < TIMEOUT, "no {text:?} in the log:\n{log}");
+            std::thread::sleep(Duration::from_millis(25));
+        }
+    }
+
     /// All files of the host, with their content.
     pub fn contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let (mut files, mut folders) = (Vec::new(), vec![self.path().join("host")]);
