@@ -1,7 +1,7 @@
 //! Two programs, two pumps and the calls between them, in an order that a seed draws.
 
 use super::*;
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::collections::VecDeque;
 
 /// The bytes that a socket takes before its program reads, and the messages that a call has in flight.
@@ -39,7 +39,7 @@ struct Program {
 }
 
 impl Program {
-    fn step(&mut self, rng: &mut StdRng) {
+    fn step(&mut self, rng: &mut SmallRng) {
         if self.has_crashed {
             return;
         }
@@ -64,7 +64,7 @@ struct End {
 }
 
 impl End {
-    fn send(&mut self, rng: &mut StdRng) -> Option<Message> {
+    fn send(&mut self, rng: &mut SmallRng) -> Option<Message> {
         let Self { pump, program, .. } = self;
         let signal = match pump.outbound() {
             Outbound::Wait => return None,
@@ -98,7 +98,7 @@ impl End {
         }
     }
 
-    fn write(&mut self, rng: &mut StdRng) {
+    fn write(&mut self, rng: &mut SmallRng) {
         let Self { pump, program, .. } = self;
         match pump.write() {
             Write::Data(_) if program.has_crashed => {
@@ -130,13 +130,13 @@ impl End {
 
 struct World {
     ends: [End; 2],
-    rng: StdRng,
+    rng: SmallRng,
     resumed: usize,
 }
 
 impl World {
     fn new(seed: u64, mode: Mode) -> Self {
-        let mut rng = StdRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let ends = [Side::Caller, Side::Provider].map(|side| {
             let output = (0..rng.random_range(0..120)).map(|_| rng.random()).collect();
             let program = Program { output, ..Program::default() };
