@@ -4,7 +4,6 @@ import ctypes
 import json
 import socket
 import struct
-from pathlib import Path
 
 import pytest
 
@@ -26,7 +25,8 @@ def doctor(cluster, node):
 def test_a_worker_without_seeds_names_the_key_until_it_knows_a_member(new_cluster):
     cluster = new_cluster("c", "first", "second")
     first = cluster.start("first").await_ready()
-    assert "coordinator_addresses" in Path(first.log).read_text() and "coordinator_addresses" in doctor(cluster, first)
+    first.await_output("coordinator_addresses")
+    assert "coordinator_addresses" in doctor(cluster, first)
     await_alive([first, cluster.start("second")])
     assert "coordinator_addresses" not in doctor(cluster, first)
 

@@ -90,6 +90,7 @@ def test_the_log_names_who_has_changed_a_registration(pair, register):
     pair.cluster.p2pctl("services", "enable", "db", "--node=provider", at=pair.entry.address)
     pair.services("deregister", "db", "--yes")
     pair.provider.await_output("service deregistered")
+    pair.entry.await_output("at a member")
     lines = (Path(pair.provider.log).read_text() + Path(pair.entry.log).read_text()).splitlines()
     by_admin = "\n".join(line for line in lines if re.search(r"by=\S*admin", line))
     for change in "registered service", "changed=true", "draining", "disabled", "at a member", "deregistered":

@@ -245,6 +245,7 @@ def test_a_slow_reader_detaches_once_while_a_restart_waits(new_cluster, stack):
     site = TcpMesh(new_cluster, stack, access_log="access.log")
     transfers = [stalled(site, is_upload) for is_upload in (True, False)]
     post_during_restart(site, "entry", "provider", lambda: threading.Event().wait(3))
+    wait_for(lambda: Path("access.log").read_text().count("DETACHED") >= len(transfers), "the records")
     assert Path("access.log").read_text().count("DETACHED") == len(transfers)
     for transfer in transfers:
         transfer.finish()
@@ -262,5 +263,5 @@ def test_connections_that_a_restart_resets_are_counted_and_logged_once(new_clust
     assert_reset(client)
     wait_for(lambda: site.nodes["entry"].metric(RESETS) == 1, "the count", interval=1)
     # Either process may log the reset.
-    assert cause in Path(site.nodes["entry"].log).read_text()
+    wait_for(lambda: cause in Path(site.nodes["entry"].log).read_text(), "the cause in the log")
     assert len([line for line in site.complaints() if "resets TCP" in line or "connection has failed" in line]) == 1
