@@ -4,8 +4,6 @@ import re
 import shutil
 from pathlib import Path
 
-import pytest
-
 from harness import released
 from harness.process import ROOT
 
@@ -48,7 +46,6 @@ def write_programs(workspace: Path) -> None:
     shutil.copy(Path(ROOT, "Cargo.lock"), workspace)
 
 
-@pytest.mark.compiles
 def test_the_manual_and_the_examples_of_the_latest_release_compile():
     workspace = released.WORK / "programs"
     write_programs(workspace)
